@@ -186,13 +186,16 @@ class HandlerRun(JobRun):
                 self.perform(steps.Advance(node.name, Until.WRITE))
         return any(node.turn.held and node.can_reach_store for node in self.cluster.living)
 
-    def take_turns_while(self, condition: Callable[[], bool]) -> None:
-        """Let the nodes take turns while the condition holds, or until they have nothing more to do."""
+    def take_turns_while(self, condition: Callable[[], bool], may_wait: Callable[[], bool] = lambda: True) -> None:
+        """Let the nodes take turns while the condition holds, or until they have nothing more to do.
+
+        While no node has a request and they have no group, time passes for as long as they ``may_wait``.
+        """
         for _ in range(MAX_TURNS):
             if not condition():
                 return
             if not self.take_turns():
-                if self._size_of_group():
+                if self._size_of_group() or not may_wait():
                     return
                 self.perform(Wait(IDLE_TURN_S))
 
@@ -205,14 +208,10 @@ class HandlerRun(JobRun):
         awake = [node for node in cluster.living if node.can_reach_store]
         must_recover = len(awake) >= cluster.job.min_nodes
         earlier_groups = len(cluster.history.gathered_rounds)
-        for _ in range(MAX_TURNS):
-            if must_recover and len(cluster.history.gathered_rounds) > earlier_groups:
-                break
-            if self.take_turns():
-                continue
-            if not must_recover or self._size_of_group() or self.checker.violation or cluster.history.closed_rounds:
-                break
-            self.perform(Wait(IDLE_TURN_S))
+        self.take_turns_while(
+            lambda: not must_recover or len(cluster.history.gathered_rounds) == earlier_groups,
+            may_wait=lambda: must_recover and not cluster.history.closed_rounds,
+        )
         if must_recover and cluster.job.kind is not NodeKind.PYTORCH_HANDLER:
             self.perform(steps.Settle() if awake == cluster.living else steps.Race())
         return self._size_of_group()
