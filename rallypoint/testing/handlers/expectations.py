@@ -160,33 +160,29 @@ def possible_totals(history: HandlerHistory, end: on.Ended) -> list[int]:
 
 
 def find_unexplained_extra_data(history: HandlerHistory) -> str:
-    """Return the first result that no order of the calls on the extra data explains, or an empty text."""
+    """Return the first result that no order of the calls on its key explains, or an empty text."""
     calls = history.calls("store_extra_data", "load_extra_data")
-    operations = [operation for call in calls for operation in _as_operations(call, history.end_of(call))]
-    for read, key in itertools.product(history.of(on.ExtraDataRead), {call.arguments[0] for call in calls}):
-        value, time = read.stored.get(key), read.time
-        operations.append(_read(key, value, time - 1e-9, time + 1e-9, f"etcd has had {value!r} for {key!r}"))
-    unexplained = find_unexplained(operations, None)
-    return unexplained.text if unexplained else ""
+    for key in dict.fromkeys(call.arguments[0] for call in calls):
+        operations = [it for call in calls if call.arguments[0] == key for it in _as_operations(history, call)]
+        for read in history.of(on.ExtraDataRead):
+            value = read.stored.get(key)
+            operations.append(_read(value, read.time - 1e-9, read.time + 1e-9, f"etcd has had {value!r} for {key!r}"))
+        if unexplained := find_unexplained(operations, None):
+            return unexplained.text
+    return ""
 
 
-def _as_operations(call: on.Began, end: on.Ended | None) -> Iterator[Operation]:
+def _as_operations(history: HandlerHistory, call: on.Began) -> Iterator[Operation]:
     """A write that has not returned may take effect at any time. A load that times out has just found no value."""
-    key, ended_at = call.arguments[0], end.time if end and not end.error else None
+    end = history.end_of(call)
+    ended_at = end.time if end and not end.error else None
     if call.method == "store_extra_data":
-        yield Operation(call.time, ended_at, lambda state: [_with(state, *call.arguments)], text=str(end), key=key)
+        yield Operation(call.time, ended_at, lambda _: [call.arguments[1]], text=str(end))
     elif end and ended_at is not None and end.outcome is not None:
-        yield _read(key, end.outcome, call.time, ended_at, str(end))
+        yield _read(end.outcome, call.time, ended_at, str(end))
     elif end and ended_at is not None and not end.was_troubled:
-        yield _read(key, None, ended_at - QUICK_S, ended_at, str(end))
+        yield _read(None, ended_at - QUICK_S, ended_at, str(end))
 
 
-def _with(state: frozenset[tuple[str, str]] | None, key: str, value: str) -> frozenset[tuple[str, str]]:
-    return frozenset({**dict(state or ()), key: value}.items())
-
-
-def _read(key: str, value: str | None, start: float, end: float, text: str) -> Operation:
-    def apply(state: frozenset[tuple[str, str]] | None) -> list[frozenset[tuple[str, str]] | None]:
-        return [state] if dict(state or ()).get(key) == value else []
-
-    return Operation(start, end, apply, is_read=True, text=text, key=key)
+def _read(value: str | None, start: float, end: float, text: str) -> Operation:
+    return Operation(start, end, lambda stored: [stored] if stored == value else [], is_read=True, text=text)
