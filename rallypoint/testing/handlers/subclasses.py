@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from importlib import import_module
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.sources import put_clone_on_path
 from rallypoint.testing.cluster import NodeKind
+from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, Importer
 
-_PYTORCH = "torch.distributed.elastic.rendezvous"
 _BACKEND = "rallypoint.impl.etcd_rendezvous_backend.EtcdRendezvousBackend"
 BASES = {
     ("rallypoint-etcd", NodeKind.HANDLER): (
@@ -20,13 +19,13 @@ BASES = {
         "rallypoint.impl.etcd_rendezvous.EtcdRendezvous",
     ),
     ("rallypoint-etcd", NodeKind.PYTORCH_HANDLER): (
-        f"{_PYTORCH}.etcd_rendezvous.EtcdRendezvousHandler",
-        f"{_PYTORCH}.etcd_rendezvous.EtcdRendezvous",
+        f"{PYTORCH_RENDEZVOUS}.etcd_rendezvous.EtcdRendezvousHandler",
+        f"{PYTORCH_RENDEZVOUS}.etcd_rendezvous.EtcdRendezvous",
     ),
     ("rallypoint-etcd3", NodeKind.HANDLER): ("rallypoint.impl.etcd_rendezvous.Etcd3RendezvousHandler",),
     ("rallypoint-etcd-v2", NodeKind.HANDLER): ("rallypoint.impl.dynamic_rendezvous.DynamicRendezvousHandler", _BACKEND),
     ("rallypoint-etcd-v2", NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND): (
-        f"{_PYTORCH}.dynamic_rendezvous.DynamicRendezvousHandler",
+        f"{PYTORCH_RENDEZVOUS}.dynamic_rendezvous.DynamicRendezvousHandler",
         _BACKEND,
     ),
 }
@@ -42,7 +41,7 @@ class Subclass(NamedTuple):
     """The module that defines it, and those of the classes between it and its base."""
     search_path: tuple[str, ...]
 
-    def install(self, module: Callable[[str], Any]) -> None:
+    def install(self, module: Importer) -> None:
         """Replace the base class among the modules that ``module`` imports."""
         owner, _, name = self.base.rpartition(".")
         setattr(module(owner), name, attrgetter(self.name)(module(self.modules[0])))
@@ -77,7 +76,7 @@ def find_bugs() -> str:
     return "tools.mutants.faults"
 
 
-def plant_bug(name: str, load: Callable[[str], Any]) -> None:
+def plant_bug(name: str, load: Importer) -> None:
     """Patch the modules that ``load`` returns with the bug of this name, if one is named."""
     for patch in load(find_bugs()).FAULTS[name] if name else ():
         setattr(*patch)
