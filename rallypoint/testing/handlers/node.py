@@ -138,11 +138,11 @@ class HandlerNode:
                 self.slack_s = MAX_SLACK_S if event.is_slow else self.slack_s
                 lag_s = HANG_LAG_S if event.is_slow else RETRY_LAG_S
                 self.troubled_until = max(self.troubled_until, event.time + lag_s)
-            case on.Delayed() if event.is_overtaken:
-                self.troubled_until = max(self.troubled_until, event.time + min(HANG_LAG_S, event.seconds))
-                self.is_recovering = True
             case on.Delayed():
                 self.slack_s = max(self.slack_s, min(MAX_SLACK_S, SLACK_PER_REPLY * event.seconds))
+                if event.is_overtaken:
+                    self.troubled_until = max(self.troubled_until, event.time + min(HANG_LAG_S, event.seconds))
+                    self.is_recovering = True
 
     def _note_fault(self, kind: FaultKind, now: float) -> None:
         if kind in (FaultKind.KILL, FaultKind.PAUSE, *CUTS, *ENDPOINT_FAULTS):
