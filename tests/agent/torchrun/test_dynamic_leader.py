@@ -376,3 +376,26 @@ def test_a_delayed_write_of_the_leader_removes_no_member_that_has_come_back():
                 assert not wait_until(lambda: name not in document(run).beating, 1)
         finally:
             member.set_closed()
+
+
+@isolated(100)
+def test_a_follower_repeats_a_refused_write_without_a_request_in_between():
+    """On a slow link, each other request would give the leader the time to change the state again."""
+    with stage(C10D) as run:
+        nodes = [run.make(nodes=(2, 2), **STEADY) for _ in range(2)]
+        meet(*nodes)
+        leader = leader_among(nodes)
+        follower = client_of(next(node for node in nodes if node is not leader))
+        set_state, ticks = follower._set_state, []
+
+        def lose_first_race(state):
+            if not ticks:
+                before, follower._tick_due = run.state().get_state(), 0.0
+                assert wait_until(lambda: leader.num_nodes_waiting() or run.state().get_state() != before, LONG)
+            ticks.append(follower._ticked_at)
+            return set_state(state)
+
+        with follower._lock, mock.patch.object(follower, "_set_state", lose_first_race):
+            seen = follower.read_view().document
+            assert follower.perform(Swap(seen, seen._replace(closed=True)), math.inf).document.closed
+        assert len(ticks) > len(set(ticks)) == 1
