@@ -68,9 +68,10 @@ def must_close(history: HandlerHistory, call: on.Began) -> bool | None:
     return None if call.method == "end_job" or may_come_back else last is None
 
 
-def was_in_closed_round(history: HandlerHistory, node: HandlerNode) -> bool:
-    """Return whether the run has been closed in a whole round of this node, and no member has gone since."""
-    return any(node in it.whole.members and history.must_last(it.whole, despite=it) for it in history.closers()[:1])
+def is_of_closed_round(history: HandlerHistory, call: on.Began) -> bool:
+    """Return whether the caller is a member of the whole round in which the run was closed, which still lasts."""
+    first = history.closers()[:1] if call.member else []
+    return any(call.node in it.whole.members and history.must_last(it.whole, despite=it) for it in first)
 
 
 def may_end(history: HandlerHistory, final: on.StoredRun) -> bool:

@@ -237,7 +237,7 @@ def a_node_that_may_close_the_run_closes_it(history: History, end: on.Ended) -> 
 def a_later_failure_becomes_the_outcome(history: History, end: on.Ended) -> Demands:
     """Except on ``rallypoint-etcd``, a member that fails in a closed run still makes the job fail."""
     is_later = end.call.ending is Ending.FAILED and end.call.store.status == CLOSED and not end.error
-    if is_later and history.protocol.failure_replaces_outcome and manual.was_in_closed_round(history, end.node):
+    if is_later and history.protocol.failure_replaces_outcome and manual.is_of_closed_round(history, end.call):
         yield end.store.outcome == "failed", f"the outcome 'failed', and not {end.store.outcome!r}"
 
 
@@ -294,7 +294,7 @@ def members_learn_how_the_run_has_ended(history: History, poll: on.Polled) -> De
     is_in_round = is_closed and member and member.round == poll.store.round
     if poll.call.method == Method.IS_CLOSED and not poll.error:
         yield poll.outcome == is_closed, str(is_closed)
-    elif is_in_round and poll.node.is_ours and not poll.error and manual.was_in_closed_round(history, poll.node):
+    elif is_in_round and poll.node.is_ours and not poll.error and manual.is_of_closed_round(history, poll.call):
         yield poll.outcome == (poll.store.outcome == "failed"), "1 exactly if the job has failed"
 
 
