@@ -160,6 +160,10 @@ CONTRACTS = (
     Contract(pytorch_nodes_are_known_by_their_suffix, {"node": _three}),
     Contract(a_swap_compares, {"seen": _three, "keeps_lost": st.booleans()}),
     Contract(
+        a_swap_is_outdated_if_it_removes_a_node_that_is_back,
+        dict.fromkeys(("keeps_other", "is_lost", "keeps_author"), st.booleans()),
+    ),
+    Contract(
         confirmations_count_in_their_round,
         {"confirmed": st.lists(st.tuples(_two, _three), max_size=3), "wanted": st.lists(_three, max_size=2)},
     ),
