@@ -98,15 +98,18 @@ class _LastCallTimer(NamedTuple):
 class ProtocolDriver(Generic[R, W]):
     """Drives one node of one run. It is not thread-safe. The process's ``LeaseKeeper`` renews its leases.
 
-    ``worker``: as it is now; ``nobody`` while it takes no part, as at first in a fork. ``agent_store``: where the store
-    of the workers is, if this participant becomes rank 0.
+    Attributes:
+        worker: The node as it is now. It is ``nobody`` while the node takes no part, as at first in a fork.
+        admitted: The node as it was when it last became a member. A join returns what this state knows, because a
+            second thread may see the run closed before then, and ``worker`` then forgets its rank and the address.
+        agent_store: Where the store of the workers is, if this node becomes rank 0.
     """
 
     agent_store: WorkerStore | None = None
     policy: JoinPolicy | None = None
 
     def __init__(self, client: Client, rules: R, machine: Machine[R, W], nobody: W) -> None:
-        self.worker = self._idle_state = nobody
+        self.worker = self.admitted = self._idle_state = nobody
         self.client = client
         self.rules = rules
         self.machine = machine
@@ -171,6 +174,8 @@ class ProtocolDriver(Generic[R, W]):
             else:
                 worker = self._enter_state(machine.step(self.rules, worker, reply), on_step)
         self._log_wait(worker)
+        if worker.pc == machine.MEMBER:
+            self.admitted = worker
         return worker
 
     def request(self, request: Any, deadline: float) -> Any:

@@ -67,9 +67,10 @@ def replay_worker(rules: Any, slot: int, history: History) -> list[Event]:
     """Replay one node alone, and return its records with its state after each. Raises RejectedError.
 
     Closing the run is a second machine beside the node's own, because a node that closes stays a member of its round.
+    A join returns what the node knew after its last step, even if a second thread has seen the run closed since then.
     """
     protocol = of(rules)
-    worker = protocol.worker(f"{slot}")
+    worker = stepped = protocol.worker(f"{slot}")
     closing = None
     cut = False
     events: list[Event] = []
@@ -82,12 +83,12 @@ def replay_worker(rules: Any, slot: int, history: History) -> list[Event]:
             if started.pc in protocol.closing:
                 closing = started
             else:
-                worker = started
+                worker = stepped = started
                 closing = None
         elif isinstance(item, Met):
-            _check_outcome(rules, where, worker, item)
+            _check_outcome(rules, where, stepped, item)
         elif isinstance(item, Killed):
-            worker = protocol.machine.crash(worker)
+            worker = stepped = protocol.machine.crash(worker)
             if events:
                 events[-1] = replace(events[-1], worker=worker)
         elif not isinstance(item, Record) or item.kind == MEET:
@@ -95,7 +96,7 @@ def replay_worker(rules: Any, slot: int, history: History) -> list[Event]:
             if closing is not None and item.by in ("", closing.id):
                 closing = _replay_step(rules, where, closing, item, cut, ending)
             else:
-                worker = _replay_step(rules, where, worker, item, cut, ending)
+                worker = stepped = _replay_step(rules, where, worker, item, cut, ending)
             cut = isinstance(item, Record) and item.reply is None
         else:
             worker = _replay_query(rules, where, worker, item)

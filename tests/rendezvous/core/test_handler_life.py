@@ -19,9 +19,13 @@ import torch.distributed as dist
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousParameters
 
 from rallypoint.defects.stage import wait_until
+from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.dynamic_rendezvous import create_c10d_handler, create_etcd_v2_handler
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer, find_free_port
+from rallypoint.model.verdicts import HOLDS
+from rallypoint.testing.traces.files import read_runs
+from rallypoint.testing.traces.validation import judge_runs
 
 pytestmark = pytest.mark.ci
 Node = Callable[..., Any]
@@ -225,3 +229,29 @@ def test_the_members_share_the_queues_of_their_round(node: Node, pool: ThreadPoo
     later.set_timeout(timedelta(seconds=0.2))
     with pytest.raises(dist.DistStoreError):
         later.queue_pop("jobs")
+
+
+@pytest.mark.parametrize(("asker", "question"), [(0, "num_nodes_waiting"), (1, "is_closed")])
+def test_members_agree_on_the_address_if_a_second_thread_sees_the_run_closed_just_before_a_join_returns(
+    node: Node, pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, asker: int, question: str
+) -> None:
+    monkeypatch.setenv(TRACE_VARIABLE, str(tmp_path))
+    members, outsider = [node(2, 2), node(2, 2)], node(2, 2)
+    handler, other = members[asker], members[1 - asker]
+    set_up = handler.rendezvous.setup_kv_store
+
+    def set_up_after_a_question(version: str) -> Any:
+        joins[other].result(30)
+        outsider.set_closed()
+        assert wait_until(other.is_closed, 30)
+        pool.submit(getattr(handler, question)).result(30)
+        return set_up(version)
+
+    monkeypatch.setattr(handler.rendezvous, "setup_kv_store", set_up_after_a_question)
+    joins = {members[0]: begin_to_wait(pool, members[0])}
+    joins[members[1]] = pool.submit(members[1].next_rendezvous)
+    first, second = (join.result(30) for join in joins.values())
+    assert {first.rank, second.rank} == {0, 1}
+    assert first.bootstrap_store_info == second.bootstrap_store_info
+    (judged,) = judge_runs(read_runs([tmp_path]))
+    assert (judged.verdict, judged.rejection) == (HOLDS, None)
