@@ -48,10 +48,11 @@ def test_a_server_that_was_stopped_is_gone(side: Side, binary: None) -> None:
         client.read("/")
 
 
-def test_a_wrong_binary_is_named(side: Side, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_wrong_binary_is_named(side: Side, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
     monkeypatch.setenv("TORCHELASTIC_ETCD_BINARY_PATH", os.path.join(os.sep, "nonexistent", "etcd"))
     # PyTorch takes the etcd on PATH instead, and speaks of that one if there is none.
     with documented(side, "E-D", "DID NOT RAISE|No such file or directory: 'etcd'"):
         server = side.server.EtcdServer()
+        request.addfinalizer(server.stop)
         with pytest.raises(Exception, match="TORCHELASTIC_ETCD_BINARY_PATH"):
             server.start(timeout=5, num_retries=1)
