@@ -71,6 +71,7 @@ class Machine(Protocol[_R_contra, W]):
     def reenter(self, rules: _R_contra, worker: W, new_id: str, /) -> W: ...
     def want(self, rules: _R_contra, worker: W, /) -> Any: ...
     def step(self, rules: _R_contra, worker: W, reply: Any, /) -> W: ...
+    def notice(self, rules: _R_contra, worker: W, seen: Any, /) -> W: ...
     def deadline(self, rules: _R_contra, worker: W, /) -> W: ...
     def owns_last_call(self, rules: _R_contra, worker: W, /) -> bool: ...
     def last_call_over(self, worker: W, /) -> W: ...
@@ -219,6 +220,15 @@ class ProtocolDriver(Generic[R, W]):
         """
         worker = self.worker
         return self._idle_state if worker.pc == self.machine.MEMBER and worker is not before else worker
+
+    def notice(self, worker: W, seen: Any) -> W:
+        """Return the node after it has noticed what it has read outside a join.
+
+        Only a change is kept. To write back the same state would undo a step that another thread's join has just made.
+        """
+        if (noticed := self.machine.notice(self.rules, worker, seen)) is not worker:
+            self.worker = noticed
+        return noticed
 
     def reset_after_fork(self) -> None:
         """In a fork, forget the parent's membership and leases; they stay kept there."""

@@ -148,6 +148,15 @@ def tick_pause(tick_duration: float, operation_duration: float, ttl: float) -> f
     return max(0.0, min(tick_duration, operation_duration, 2 * ttl / 3 - tick_duration))
 
 
+def ticks_before_retry(gap: float, ttl: float, *, has_found_losses: bool) -> bool:
+    """Return whether a node whose last tick is ``gap`` seconds old ticks before it repeats a refused write.
+
+    It must neither fall silent, nor overlook that a lost node has come back. But on a slow link, a node that ticked
+    before each attempt would always lose to the leader's next copy.
+    """
+    return has_found_losses or gap >= ttl * TICKS_PER_COPY / TICKS_PER_TTL
+
+
 def was_out_of_contact(gap: float, ttl: float) -> bool:
     """Return whether so long a gap between two requests may hide an outage, in which nobody could send a heartbeat."""
     return gap >= ttl / 2

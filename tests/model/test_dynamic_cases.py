@@ -364,3 +364,8 @@ def test_the_wait_of_a_pytorch_node_times_out_when_no_other_step_is_due() -> Non
 def test_a_batch_expects_no_more_nodes_once_its_round_is_completed_or_replaced() -> None:
     later = Document(last_call=True), Document(complete=True), Document(round=1)
     assert [batch.has_stage_passed(Document(), now) for now in later] == [False, True, True]
+
+
+def test_a_node_ticks_between_two_attempts_only_after_a_third_of_the_ttl_or_if_it_has_found_a_loss():
+    cases = (2.9, False), (3, False), (0, True)
+    assert [heartbeats.ticks_before_retry(gap, 9, has_found_losses=it) for gap, it in cases] == [False, True, True]

@@ -70,8 +70,8 @@ def replay_worker(rules: Any, slot: int, history: History) -> list[Event]:
     A join returns what the node knew after its last step, even if a second thread has seen the run closed since then.
     """
     protocol = of(rules)
-    worker = stepped = protocol.worker(f"{slot}")
-    closing = None
+    worker = protocol.worker(f"{slot}")
+    closing = unreturned = None
     cut = False
     events: list[Event] = []
     for position, item in enumerate(history):
@@ -83,12 +83,13 @@ def replay_worker(rules: Any, slot: int, history: History) -> list[Event]:
             if started.pc in protocol.closing:
                 closing = started
             else:
-                worker = stepped = started
-                closing = None
+                worker = started
+                closing = unreturned = None
         elif isinstance(item, Met):
-            _check_outcome(rules, where, stepped, item)
+            _check_outcome(rules, where, unreturned or worker, item)
+            unreturned = None
         elif isinstance(item, Killed):
-            worker = stepped = protocol.machine.crash(worker)
+            worker, unreturned = protocol.machine.crash(worker), None
             if events:
                 events[-1] = replace(events[-1], worker=worker)
         elif not isinstance(item, Record) or item.kind == MEET:
@@ -96,7 +97,7 @@ def replay_worker(rules: Any, slot: int, history: History) -> list[Event]:
             if closing is not None and item.by in ("", closing.id):
                 closing = _replay_step(rules, where, closing, item, cut, ending)
             else:
-                worker = stepped = _replay_step(rules, where, worker, item, cut, ending)
+                worker = unreturned = _replay_step(rules, where, worker, item, cut, ending)
             cut = isinstance(item, Record) and item.reply is None
         else:
             worker = _replay_query(rules, where, worker, item)

@@ -25,6 +25,7 @@ from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.model.core.codec import encode
 from rallypoint.model.dynamic import batch
+from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.heartbeats import LeaderLease
 from rallypoint.model.dynamic.store import Swap
@@ -399,3 +400,62 @@ def test_a_follower_repeats_a_refused_write_without_a_request_in_between():
             seen = follower.read_view().document
             assert follower.perform(Swap(seen, seen._replace(closed=True)), math.inf).document.closed
         assert len(ticks) > len(set(ticks)) == 1
+
+
+@isolated(100)
+def test_a_follower_that_loses_race_after_race_does_not_fall_silent():
+    with stage(C10D) as run:
+        nodes = [run.make(nodes=(2, 2)) for _ in range(2)]
+        meet(*nodes)
+        leader = leader_among(nodes)
+        follower = client_of(next(node for node in nodes if node is not leader))
+        set_state = follower._set_state
+
+        def lose_race(state):
+            before = run.state().get_state()
+            assert wait_until(lambda: leader.num_nodes_waiting() or run.state().get_state() != before, LONG)
+            return set_state(state)
+
+        with mock.patch.object(follower, "_set_state", lose_race):
+            seen = follower.read_view().document
+            assert follower.perform(Swap(seen, seen._replace(closed=True)), time.monotonic() + 10) is None
+        assert document(run) == seen
+
+
+@isolated(100)
+def test_a_delayed_write_of_a_follower_removes_no_member_that_has_come_back():
+    with stage(C10D) as run, ThreadPoolExecutor() as pool:
+        nodes = [run.make(nodes=(3, 3)) for _ in range(3)]
+        meet(*nodes)
+        leader = client_of(leader_among(nodes))
+        remover, absent = (client for client in map(client_of, nodes) if client is not leader)
+        upkeep, set_state, is_held, may_arrive = machine.upkeep, remover._set_state, Event(), Event()
+
+        def poll(node):
+            for _ in range(10 * LONG):
+                if may_arrive.wait(0.1):
+                    return
+                node.num_nodes_waiting()
+
+        def only_followers_remove(rules, worker, view):
+            return None if worker.id == leader.node else upkeep(rules, worker, view)
+
+        def delay_removal(state):
+            if absent.node not in wire.document_of(state).beating:
+                is_held.set()
+                may_arrive.wait(LONG)
+            return set_state(state)
+
+        with (
+            mock.patch.object(machine, "upkeep", only_followers_remove),
+            mock.patch.object(remover, "_set_state", delay_removal),
+        ):
+            for node in nodes:  # They share one keeper, which waits for a node's lock. A poll ticks, too.
+                pool.submit(poll, node)
+            with absent._lock:  # This keeps it from sending heartbeats.
+                assert is_held.wait(LONG)
+            assert wait_until(lambda: absent.node not in (*leader._silent, *leader._lease.silent), LONG)
+            before = run.state().get_state()
+            assert wait_until(lambda: run.state().get_state() != before, LONG)
+            may_arrive.set()
+            assert not wait_until(lambda: absent.node not in document(run).beating, 1)

@@ -25,6 +25,7 @@ from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_ha
 from rallypoint.impl.etcd_server import EtcdServer, find_free_port
 from rallypoint.model.verdicts import HOLDS
 from rallypoint.testing.traces.files import read_runs
+from rallypoint.testing.traces.replay import RejectedError, replay
 from rallypoint.testing.traces.validation import judge_runs
 
 pytestmark = pytest.mark.ci
@@ -255,3 +256,48 @@ def test_members_agree_on_the_address_if_a_second_thread_sees_the_run_closed_jus
     assert first.bootstrap_store_info == second.bootstrap_store_info
     (judged,) = judge_runs(read_runs([tmp_path]))
     assert (judged.verdict, judged.rejection) == (HOLDS, None)
+
+
+@pytest.mark.parametrize("node", ["etcd", "etcd3"], indirect=True)
+def test_a_second_thread_that_asks_does_not_undo_the_last_step_of_a_join(
+    node: Node, pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second, outsider = (node(2, 2) for _ in range(3))
+    driver, has_noticed, has_joined = second.rendezvous._driver, threading.Event(), threading.Event()
+    enter_state, notice, questions = driver._enter_state, driver.machine.notice, []
+
+    def notice_slowly(*arguments: Any) -> Any:
+        noticed = notice(*arguments)
+        has_noticed.set()
+        assert has_joined.wait(30)
+        return noticed
+
+    def ask_before_last_step(worker: Any, on_step: Any) -> Any:
+        if worker.pc == driver.machine.MEMBER:
+            first_join.result(30)
+            outsider.set_closed()
+            monkeypatch.setattr(driver.machine, "notice", notice_slowly)
+            questions.append(pool.submit(second.is_closed))
+            assert has_noticed.wait(30)
+        return enter_state(worker, on_step)
+
+    monkeypatch.setattr(driver, "_enter_state", ask_before_last_step)
+    first_join = begin_to_wait(pool, first)
+    second.next_rendezvous()
+    has_joined.set()
+    assert questions[0].result(30)
+    assert second.rendezvous.is_member
+
+
+@pytest.mark.parametrize("node", ["etcd"], indirect=True)
+def test_a_trace_is_rejected_if_a_member_of_a_closed_run_gets_its_old_round_once_more(
+    node: Node, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv(TRACE_VARIABLE, str(tmp_path))
+    member = node(1, 1)
+    address = member.next_rendezvous().bootstrap_store_info
+    member.set_closed()
+    member.rendezvous.trace.record_joined("1", 0, 1, f"{address.master_addr}:{address.master_port}")
+    (run,) = read_runs([tmp_path])
+    with pytest.raises(RejectedError, match="expected closed"):
+        replay(run.rules, run.histories)
