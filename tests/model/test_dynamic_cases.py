@@ -366,6 +366,7 @@ def test_a_batch_expects_no_more_nodes_once_its_round_is_completed_or_replaced()
     assert [batch.has_stage_passed(Document(), now) for now in later] == [False, True, True]
 
 
-def test_a_node_ticks_between_two_attempts_only_after_a_third_of_the_ttl_or_if_it_has_found_a_loss():
-    cases = (2.9, False), (3, False), (0, True)
-    assert [heartbeats.ticks_before_retry(gap, 9, has_found_losses=it) for gap, it in cases] == [False, True, True]
+def test_a_node_that_has_found_no_loss_ticks_before_every_second_retry():
+    ticks = [heartbeats.ticks_before_retry(refusals, has_found_losses=False) for refusals in range(1, 5)]
+    assert ticks == [False, True, False, True]
+    assert heartbeats.ticks_before_retry(1, has_found_losses=True)

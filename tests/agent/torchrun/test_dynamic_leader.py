@@ -403,15 +403,16 @@ def test_a_follower_repeats_a_refused_write_without_a_request_in_between():
 
 
 @isolated(100)
-def test_a_follower_that_loses_race_after_race_does_not_fall_silent():
+def test_a_follower_that_loses_race_after_race_neither_falls_silent_nor_ticks_before_each_attempt():
     with stage(C10D) as run:
         nodes = [run.make(nodes=(2, 2)) for _ in range(2)]
         meet(*nodes)
         leader = leader_among(nodes)
         follower = client_of(next(node for node in nodes if node is not leader))
-        set_state = follower._set_state
+        set_state, ticks = follower._set_state, []
 
         def lose_race(state):
+            ticks.append(follower._ticked_at)
             before = run.state().get_state()
             assert wait_until(lambda: leader.num_nodes_waiting() or run.state().get_state() != before, LONG)
             return set_state(state)
@@ -420,6 +421,7 @@ def test_a_follower_that_loses_race_after_race_does_not_fall_silent():
             seen = follower.read_view().document
             assert follower.perform(Swap(seen, seen._replace(closed=True)), time.monotonic() + 10) is None
         assert document(run) == seen
+        assert len(ticks) >= 1.5 * len(set(ticks))
 
 
 @isolated(100)
