@@ -64,9 +64,11 @@ def test_members_that_regroup_keep_their_workers(backend, kind, seconds, node):
 def test_a_member_that_regroups_does_not_wait_for_a_lost_store_with_failed_workers():
     with punctual_cluster(JobSpec(C10D, 2, 4, 3, {"last_call_timeout": "1", "node_unit": "2"})) as cluster:
         start(cluster, "AB", standbys="C")
-        cluster.inject(Fault(FaultKind.KILL, "A", at_request=7, within="_exchange"))
+        hold = Fault(FaultKind.DELAY_REPLY, "B", 0.2, at_request=1, within="_exchange")
+        cluster.inject(hold)
         cluster.inject(Fault(FaultKind.KILL, "C"))
-        assert cluster.wait_until(lambda: "A" in cluster.exit_codes(), 20)
+        assert cluster.wait_until(lambda: any(fault == hold for _, fault in cluster.struck), 20)
+        cluster.inject(Fault(FaultKind.KILL, "A"))
         cluster.advance(1)
         assert "for 900 s at most" in log_of(cluster, "B"), "B must wait for the next round by now"
 
