@@ -53,14 +53,18 @@ class TcpStoreBackend:
     def get_state(self) -> tuple[bytes, bytes] | None:
         return self._swap(b"", NO_STATE)
 
-    def set_state(self, state: bytes, token: bytes | None, bell: str | None = None) -> tuple[bytes, bytes, bool] | None:
+    def set_state(
+        self, state: bytes, token: bytes | None, bell: str | None = None, heartbeat: tuple[str, bytes] | None = None
+    ) -> tuple[bytes, bytes, bool] | None:
         """The ``bell`` is rung by the same write to the socket, so that a writer does not die in between."""
-        found = self._swap(token or NO_STATE, b64encode(state), bell)
+        found = self._swap(token or NO_STATE, b64encode(state), bell, heartbeat)
         return found and (*found, found[0] == state)
 
-    def _swap(self, expected: bytes, desired: bytes, bell: str | None = None) -> tuple[bytes, bytes] | None:
+    def _swap(
+        self, expected: bytes, desired: bytes, bell: str | None = None, heartbeat: tuple[str, bytes] | None = None
+    ) -> tuple[bytes, bytes] | None:
         try:
-            text = self.connection.compare_set(self._key, expected, desired, pulse=bell)
+            text = self.connection.compare_set(self._key, expected, desired, pulse=bell, also_set=heartbeat)
             return None if text == NO_STATE else (b64decode(text), text)
         except DistNetworkError:
             self.serve_if_host()

@@ -275,13 +275,23 @@ class TcpStore(Store):
         with self._request(Query.COMPARE_SET, body) as line:
             return line.text().removeprefix(b"\0")
 
-    def compare_set(self, key: Text, expected_value: Text, desired_value: Text, *, pulse: Text | None = None) -> bytes:
+    def compare_set(
+        self,
+        key: Text,
+        expected_value: Text,
+        desired_value: Text,
+        *,
+        pulse: Text | None = None,
+        also_set: tuple[Text, Text] | None = None,
+    ) -> bytes:
         """Write ``desired_value`` if the key holds ``expected_value``; absent keys match the empty one.
 
         Returns what the key holds then; if it is absent, ``expected_value``. The ``pulse`` of another key is sent
-        in the same write.
+        in the same write, and so are the key and value of ``also_set``. Neither depends on the comparison.
         """
         body = _encode_key(key) + _encode_value(expected_value) + _encode_value(desired_value)
+        if also_set is not None:
+            body += _encode_request(Query.SET, also_set[0], _encode_value(also_set[1]))
         with self._request(Query.COMPARE_SET, body if pulse is None else body + _encode_pulse(pulse)) as line:
             value = line.text()
             if pulse is not None:

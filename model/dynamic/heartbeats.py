@@ -148,15 +148,6 @@ def tick_pause(tick_duration: float, operation_duration: float, ttl: float) -> f
     return max(0.0, min(tick_duration, operation_duration, 2 * ttl / 3 - tick_duration))
 
 
-def ticks_before_retry(refusals: int, *, has_found_losses: bool) -> bool:
-    """Return whether a node ticks before it repeats a write that has been refused so many times.
-
-    It must neither fall silent, nor overlook that a lost node has come back. But on a slow link, an attempt after a
-    tick always loses to the leader's next copy, so every second attempt follows its refusal at once.
-    """
-    return has_found_losses or refusals % 2 == 0
-
-
 def was_out_of_contact(gap: float, ttl: float) -> bool:
     """Return whether so long a gap between two requests may hide an outage, in which nobody could send a heartbeat."""
     return gap >= ttl / 2

@@ -364,9 +364,3 @@ def test_the_wait_of_a_pytorch_node_times_out_when_no_other_step_is_due() -> Non
 def test_a_batch_expects_no_more_nodes_once_its_round_is_completed_or_replaced() -> None:
     later = Document(last_call=True), Document(complete=True), Document(round=1)
     assert [batch.has_stage_passed(Document(), now) for now in later] == [False, True, True]
-
-
-def test_a_node_that_has_found_no_loss_ticks_before_every_second_retry():
-    ticks = [heartbeats.ticks_before_retry(refusals, has_found_losses=False) for refusals in range(1, 5)]
-    assert ticks == [False, True, False, True]
-    assert heartbeats.ticks_before_retry(1, has_found_losses=True)

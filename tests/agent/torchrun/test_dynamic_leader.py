@@ -403,7 +403,7 @@ def test_a_follower_repeats_a_refused_write_without_a_request_in_between():
 
 
 @isolated(100)
-def test_a_follower_that_loses_race_after_race_neither_falls_silent_nor_ticks_before_each_attempt():
+def test_a_follower_that_loses_race_after_race_does_not_fall_silent_and_needs_no_other_request():
     with stage(C10D) as run:
         nodes = [run.make(nodes=(2, 2)) for _ in range(2)]
         meet(*nodes)
@@ -421,7 +421,7 @@ def test_a_follower_that_loses_race_after_race_neither_falls_silent_nor_ticks_be
             seen = follower.read_view().document
             assert follower.perform(Swap(seen, seen._replace(closed=True)), time.monotonic() + 10) is None
         assert document(run) == seen
-        assert len(ticks) >= 1.5 * len(set(ticks))
+        assert len(ticks) > len(set(ticks)) == 1
 
 
 @isolated(100)
