@@ -2,7 +2,7 @@
 
 import pytest
 
-from rallypoint.testing import Etcd3Machine, EtcdMachine, EtcdV2Machine, Wait
+from rallypoint.testing import Etcd3Machine, EtcdMachine, EtcdV2Machine, Fault, FaultKind, Wait
 from rallypoint.testing.handlers.machine import ROUND
 from rallypoint.testing.handlers.machines import CreateBackendMachine
 from rallypoint.testing.schedule import (
@@ -207,3 +207,15 @@ def test_the_failure_of_a_node_that_has_shut_down_need_not_become_the_outcome():
     state.calls_race_under_faults([(name, "shutdown", 0, []), (name, "failed", 0, [])], then=0)
     assert (state.cluster.read_store().status, state.cluster.read_store().outcome) == ("closed", "")
     state.teardown()
+
+
+def test_a_trace_is_valid_if_a_node_leaves_joins_and_dies_while_a_heartbeat_awaits_its_reply():
+    for questions in range(12):  # The length of the trace decides where a search for the departure looks.
+        state = EtcdMachine()
+        state.run_begins((1, 1), 0, ROUND, "simulated", heartbeat="default")
+        heartbeat = Begin("N0", Act.RENEW, "next: lost", losses="silence")
+        departure = Call("N0", Method.LEAVE), Wait(1.2)
+        join = Begin("N0", Act.JOIN, "next: held for 1 step"), Fault(FaultKind.KILL, "N0")
+        for step in (*[Call("N0", Method.IS_CLOSED)] * questions, heartbeat, *departure, *join):
+            state.run.perform(step)
+        state.teardown()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable
+from itertools import accumulate
 from pathlib import Path
 from typing import TypeVar
 
@@ -96,6 +97,7 @@ class Recording:
         For the model, a node dies when it leaves, and is a new one when it joins again.
         """
         history = self._protocol.complete_trace(source)
+        source.lines[:] = list(accumulate(source.lines, max))  # An unanswered request stands later than its line.
         for line in sorted({lengths.get(source.path, 0) for lengths in self._departures[node]} - {0}):
             position = bisect_right(source.lines, line)
             history.insert(position, Killed(sum(isinstance(item, Record) for item in history[:position])))
