@@ -107,12 +107,14 @@ class Groups:
         """Count the ranks that want to leave, and those with each flag. Raises if an earlier collective has failed.
 
         A device only enqueues a collective, and goes on with garbage if that is aborted. So this one is enqueued behind
-        the others, and the host waits for its result.
+        the others, and the host waits for its result. An aborted collective also passes garbage on to peers that get no
+        error, so a rank casts its vote only if the copy to its device has ended without an interruption.
         """
         size = dist.get_world_size()
         number = 1 if self.vote_token is None else number_vote(self.vote_token, self._earlier_votes, size)
         self._earlier_votes += 1
         votes = torch.tensor([number, wants_to_leave, *flags], dtype=torch.int32).to(self.device)
+        self._check()
         self._held_votes[id(votes)] = votes
         dist.all_reduce(votes)
         total, *counts = votes.cpu().tolist()

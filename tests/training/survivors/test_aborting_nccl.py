@@ -147,3 +147,24 @@ def test_a_vote_that_an_aborted_neighbour_has_filled_with_an_earlier_one_commits
 
     assert ForkedJob(train, 2).run(), Path("log").read_text()
     assert [path.read_text() for path in Path().glob("total-*")] == ["2" * STEPS] * 2
+
+
+@isolated(120)
+def test_no_peer_commits_the_garbage_of_a_subgroup_that_was_aborted_before_the_default_group():
+    def train():
+        device, total = NcclStandIn("TIMEOUT"), torch.zeros(1)
+        for round in rounds({"total": total}, backend="gloo"):
+            with round:
+                subgroup = dist.new_group()
+                for step in round.steps(STEPS):
+                    if (os.environ["RALLYPOINT_ROUND"], step) == ("1", FAULT_STEP):
+                        (device.spoiled if round.rank else device.stalled).add(subgroup)
+                        device.late.add(dist.group.WORLD)
+                    dist.all_reduce(gradient := torch.tensor([5.0]), group=subgroup)
+                    with round.commit():
+                        total += gradient
+                    device.spoiled.clear()
+        Path(f"total-{round.rank}").write_text(f"{total.item():.0f}")
+
+    assert ForkedJob(train, 2).run(), Path("log").read_text()
+    assert [path.read_text() for path in Path().glob("total-*")] == [str(10 * STEPS)] * 2
