@@ -74,11 +74,11 @@ def new_checkpoint(folder: str | os.PathLike[str], step: int, *, keep: int | Non
     start, step = replace(_starts[path.resolve()], folder=path), int(step)
     if not any(start.saves) and 0 < step < (start.resumed_step or 0):  # The script has loaded an earlier checkpoint.
         start.propose_rollback(step, is_inferred=True)
-    start.tidy(step, keep)  # What failed saves have left may take up the space that this one needs.
+    start.tidy(step, keep, is_saved=False)  # Failed attempts may take up the space that this one needs.
     checkpoint = start.name_checkpoint(step)
     with start.writing(checkpoint):
         yield checkpoint
-    start.tidy(step, keep)
+    start.tidy(step, keep, is_saved=True)
 
 
 def newest_checkpoint(folder: str | os.PathLike[str]) -> Path | None:

@@ -36,17 +36,16 @@ _NUMBERED = re.compile("(start|number)-([0-9]{6})")
 _ROLLBACK = re.compile(r"rollback-([0-9]+)-from-([0-9]+)(-inferred)?\.(proposed|decided|done)")
 _SET_ASIDE = re.compile("[0-9]{6,}(-.*start-.*)?")
 _LOOKALIKES = ("checkpoint-*", "*/checkpoint-*", "*/start-*/checkpoint-*", "_*/*/checkpoint-*")
-NOT_ALL_RANKS = "no save of its start is complete, as happens unless every rank enters new_checkpoint"
 _REASONS = {
     Status.UNKNOWN: "nothing says that it is complete",
     Status.DAMAGED: "the marks of some ranks are missing",
-    Status.UNFINISHED: "its save was cut short",
+    Status.UNFINISHED: "its save was cut short, or not every rank has entered it",
     Status.REMOVED: "the checkpoint to which its files were linked has been removed",
 }
 
 
 class Record(Enum):
-    BEGUN = "begun"  # The save has begun, and is not complete. This is the evidence for deleting it.
+    BEGUN = "begun"  # The save has begun, and is not complete. So the marks that it lacks were not lost.
     DISCARDED = "discarded"  # A later start deletes the save, so a rank that still writes must not mark it.
     DELEGATED = "delegated"  # Rank 0 waits no longer, so the last rank writes the file list.
     LINKED = "linked"  # It is an alias. The content identifies its folder, so that this says nothing about a copy.
@@ -130,8 +129,7 @@ def require_fresh_start(folder: Path, checkpoints: Sequence[Checkpoint]) -> None
     """Raise RuntimeError if a training that starts at step 0 might throw away the progress in one of these."""
     for each in choice.list_doubtful(checkpoints):
         if files.list_data(path := folder / each.path):
-            reason = NOT_ALL_RANKS if each.status is Status.UNFINISHED else _REASONS[each.status]
-            raise RuntimeError(describe_refusal(path, reason))
+            raise RuntimeError(describe_refusal(path, _REASONS[each.status]))
 
 
 def describe_refusal(checkpoint: Path, reason: str) -> str:
@@ -146,7 +144,7 @@ def explain_choice(
 ) -> None:
     """Warn of all that looks like a checkpoint with more progress than the chosen one."""
     for each in checkpoints:
-        is_ahead = chosen is None or (each.step > chosen.step and each.status is not Status.UNFINISHED)
+        is_ahead = chosen is None or (each.step > chosen.step and not each.is_torn)
         if is_ahead and each.status in _REASONS and files.list_data(folder / each.path):
             defect = defects.get(each.step) if each.start == PUBLISHED else None
             _warn_of(folder / each.path, defect or _REASONS[each.status])
@@ -180,7 +178,8 @@ def scan(folder: Path) -> list[Checkpoint]:
         is_users_copy = not has_own_name or path.resolve() != resolved / relative  # A link leads to it.
         is_alias = start != PUBLISHED and _shares_marks(path, folder / path.name)
         repetition = parse_repetition(relative.parent.name)
-        found.append(Checkpoint(str(relative), step, start, status, repetition, is_users_copy, is_alias))
+        progress = marks.read_progress(path) if status in (Status.UNFINISHED, Status.FAILED) else (False, False)
+        found.append(Checkpoint(str(relative), step, start, status, repetition, is_users_copy, is_alias, *progress))
 
     for parent in _list_starts(folder):
         number = re.match("start-([0-9]+)", parent.name)

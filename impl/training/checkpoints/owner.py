@@ -47,14 +47,14 @@ class Owner:
 
     @classmethod
     def take_over(cls, folder: Path) -> Owner:
-        """Begin a new start, and clear up what the earlier ones have left."""
+        """Begin a new start, and finish the moves and rollbacks that the earlier ones have begun."""
         created = [path for path in (folder, *folder.parents) if not path.exists()]
         try:
             owner = cls(folder, _take_number(folder))
         except OSError as error:
             if error.errno not in files.FULL_VOLUME:
                 raise
-            for checkpoint in choice.choose_leftovers(scan(folder), read_last_number(folder) + 1):
+            for checkpoint in choice.choose_torn(scan(folder)):
                 with suppress(OSError):
                     _delete(folder, checkpoint)
             owner = cls(folder, _take_number(folder))
@@ -68,11 +68,7 @@ class Owner:
         if owner.is_latest():
             owner._finish_moves()
             owner.finish_rollbacks()
-            checkpoints = scan(folder)
-            owner.forget_complete_saves(checkpoints)
-            for checkpoint in choice.choose_early_leftovers(checkpoints):
-                with suppress(OSError):  # The first save tries again, and reports it.
-                    owner.delete(checkpoint)
+            owner.forget_complete_saves(scan(folder))
         return owner
 
     @property
@@ -144,17 +140,12 @@ class Owner:
         """Move abandoned checkpoints to where no other program finds them."""
         for rollback in [each for each in read_rollbacks(self.folder) if each.phase is not Phase.DONE]:
             checkpoints = scan(self.folder)
-            own = [each for each in checkpoints if each.start == rollback.start]
             if rollback.is_in_force(checkpoints):
-                files.sync(*(self.folder / each.path for each in own))
+                files.sync(*(self.folder / each.path for each in checkpoints if each.start == rollback.start))
                 for checkpoint in filter(rollback.abandons, checkpoints):
                     self._abandon(checkpoint, SUPERSEDED if rollback.is_inferred else ABANDONED)
                 self.record(replace(rollback, phase=Phase.DONE))
-            elif rollback.start < self.number:  # Its start has ended without a checkpoint.
-                for checkpoint in choice.choose_leftovers(own, self.number):
-                    with suppress(PermissionError):
-                        self.delete(checkpoint)
-            else:
+            elif rollback.start >= self.number:  # Its start may still complete a checkpoint.
                 continue
             self.fenced(name_rollback_record(rollback)).unlink()
             files.sync(self.folder / RECORDS)

@@ -162,7 +162,9 @@ class Start:
             (record := Record.BEGUN.locate(self.folder, checkpoint)).unlink()
             files.sync(record.parent)
 
-    def tidy(self, step: int, keep: int | None, find_best: Callable[[Path], set[int]] = lambda _: set()) -> None:
+    def tidy(
+        self, step: int, keep: int | None, find_best: Callable[[Path], set[int]] = lambda _: set(), *, is_saved: bool
+    ) -> None:
         """On rank 0, delete what is not needed. ``find_best`` names the steps that must stay with a checkpoint."""
         if self.group.rank != 0:
             return
@@ -178,10 +180,30 @@ class Start:
                 self.owner.finish_rollbacks()
                 checkpoints = read_checkpoints(self.folder)
             self.owner.forget_complete_saves(checkpoints)
-            self._delete(leftovers := choice.choose_leftovers(checkpoints, self.number))
-            self._warn_if_none_completes(checkpoints)
+            whole, edited = cache(partial(is_whole, self.folder)), cache(partial(is_only_edited, self.folder))
+            doomed = choice.choose_leftovers(checkpoints, self.number, None if is_saved else step, whole, edited)
+            history = choice.list_history(checkpoints, self.number)
+            has_saved = any(each.start in (self.number, PUBLISHED) and each.step in self.saves for each in history)
+            unfinished = (it for it in checkpoints if it.start == self.number and it.status is Status.UNFINISHED)
+            if not is_saved and not has_saved and any(each.has_main_part for each in unfinished):
+                logger.warning("no save into %s is complete. Every rank must enter new_checkpoint", self.folder)
             if keep is not None and not self.owner.has_open_rollback():  # Until then, the history is the old one.
-                self._delete_surplus([each for each in checkpoints if each not in leftovers], step, keep, find_best)
+                # The next start prefers a published save of the newest step, which may name another best one.
+                newest = {choice.choose_resumed(checkpoints, whole, edited, start) for start in (self.number, None)}
+                doomed += choice.choose_surplus(
+                    [each for each in checkpoints if each not in doomed],
+                    own_start=self.number,
+                    step=step,
+                    keep=keep,
+                    best_steps={best for each in newest if each for best in find_best(self.folder / each.path)},
+                    loading=() if has_saved else self._find_resumed(checkpoints),
+                    is_whole=whole,
+                    is_only_edited=edited,
+                )
+            if doomed:  # Another rank may not have stored its mark yet, and a resumed checkpoint may not be synced.
+                for checkpoint in {*history[:1], *[each for each in history if each.step <= step][:1]}:
+                    files.sync_data(self.folder / checkpoint.path)
+            self._delete(doomed)
         except (OSError, ValueError) as error:  # This need not end the training.
             logger.warning("deleting no checkpoints in %s: %s", self.folder, error)
 
@@ -198,41 +220,7 @@ class Start:
                         *(self.folder / checkpoint.path, error.strerror or error),
                     )
 
-    def _delete_surplus(
-        self, checkpoints: Sequence[Checkpoint], step: int, keep: int, find_best: Callable[[Path], set[int]]
-    ) -> None:
-        if not (history := choice.list_history(checkpoints, self.number)):
-            return
-        whole, edited = cache(partial(is_whole, self.folder)), cache(partial(is_only_edited, self.folder))
-        # The next start prefers a published save of the newest step, which may be protected and name another best one.
-        newest = {choice.choose_resumed(checkpoints, whole, edited, start) for start in (self.number, None)}
-        surplus = choice.choose_surplus(
-            checkpoints,
-            own_start=self.number,
-            step=step,
-            keep=keep,
-            best_steps={best for each in newest if each for best in find_best(self.folder / each.path)},
-            loading=() if self._has_completed(history) else self._find_resumed(checkpoints),
-            is_whole=whole,
-            is_only_edited=edited,
-        )
-        if surplus:  # Another rank may not have stored its mark yet, and a resumed checkpoint may not be synced.
-            for checkpoint in {history[0], next(each for each in history if each.step <= step)}:
-                files.sync_data(self.folder / checkpoint.path)
-        self._delete(surplus)
-
     def _find_resumed(self, checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
         """Return the checkpoint that this start has resumed, or all of its step if it is not where it was."""
         of_step = [each for each in checkpoints if each.step == self.resumed_step]
         return [each for each in of_step if self.folder / each.path == self.resumed] or of_step
-
-    def _has_completed(self, checkpoints: Sequence[Checkpoint]) -> bool:
-        own = (each for each in checkpoints if each.start in (self.number, PUBLISHED) and each.step in self.saves)
-        return any(each.status is Status.COMPLETE for each in own)
-
-    def _warn_if_none_completes(self, checkpoints: Sequence[Checkpoint]) -> None:
-        if len(self.saves) >= choice.TOO_MANY_UNFINISHED and not self._has_completed(checkpoints):
-            logger.warning(
-                "no checkpoint in %s is complete, so none can be resumed. Every rank must enter new_checkpoint",
-                self.folder / start_name(self.number),
-            )

@@ -154,7 +154,7 @@ class SafeTrainer:
         if getattr(trainer.state, "is_hyper_param_search", False):
             raise RuntimeError("prepare_trainer does not support hyperparameter_search, so search without it")
         group.reach(point := f"save-{step}-{self.start.saves.count(step)}")
-        self._tidy(step)
+        self._tidy(step, is_saved=False)
         checkpoint = self.start.name_checkpoint(step)
         uploads: list[str] = []
         with self.start.writing(checkpoint):
@@ -172,7 +172,7 @@ class SafeTrainer:
             trainer.state.best_model_checkpoint = self._locate(step)
         if uploads:
             trainer._push_from_checkpoint(self._locate(step))
-        self._tidy(step)
+        self._tidy(step, is_saved=True)
 
     def _complete_files(self, checkpoint: Path) -> None:
         """Give the checkpoint the content that it would have if Trainer had saved it in its final place."""
@@ -238,10 +238,10 @@ class SafeTrainer:
         with replacing(holder, upload_folder=partial(upload_folder, holder.upload_folder)):
             return plain(*args, **kwargs)
 
-    def _tidy(self, step: int) -> None:
+    def _tidy(self, step: int, *, is_saved: bool) -> None:
         def find_best(newest: Path) -> set[int]:
             steps = read_best_step(newest), files.parse_step(self._trainer.state.best_model_checkpoint or "")
             return {each for each in steps if each is not None}
 
         limit = self._trainer.args.save_total_limit or self._limit
-        self.start.tidy(step, limit if limit and limit > 0 else None, find_best)
+        self.start.tidy(step, limit if limit and limit > 0 else None, find_best, is_saved=is_saved)

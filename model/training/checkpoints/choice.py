@@ -3,8 +3,9 @@
 Each start of the workers has a number. The history of a training consists of its complete checkpoints, except those
 that a rollback has abandoned. Within the history the highest step wins, even if stale workers have saved it.
 
-A deletion needs evidence: that the save has not ended, or that enough newer checkpoints are complete. A missing file
-is no evidence, because a copy of the folder may have lost it.
+A save that is not complete may hold the only copy of a model, as when only rank 0 enters it. So it stays until a
+complete checkpoint has reached its step, or until that step is saved again. A complete one stays until enough newer
+ones are complete. A missing file is no evidence for a deletion, because a copy of the folder may have lost it.
 
 A complete checkpoint is *whole* if it still has the files that its marks list. Damage cannot be told from an edit, so
 one that is not whole remains complete. The training only prefers the newest whole one, and keeps what it prefers.
@@ -12,15 +13,12 @@ one that is not whole remains complete. The training only prefers the newest who
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 
 PUBLISHED = 0
 """This stands for the start of a checkpoint that lies directly in the folder, where Trainer expects it."""
-TOO_MANY_UNFINISHED = 3
-"""A fault does not cut short so many saves of one start. Some rank never enters them, so they may hold all data."""
 
 
 class Status(Enum):
@@ -42,6 +40,8 @@ class Checkpoint:
     repetition: int = 0  # How often its start had saved this step before.
     is_users_copy: bool = False  # It is never changed. The user may remove it at any time, so it replaces nothing.
     is_alias: bool = False  # Its files are hard links to those of the published checkpoint of its step.
+    has_main_part: bool = False  # It is not complete, but rank 0 has stored its part, which may be the whole model.
+    is_torn: bool = False  # It is not complete, and either a rank has failed in it, or none has stored its part.
 
 
 class Phase(Enum):
@@ -126,14 +126,8 @@ def choose_resumed(
 
 
 def list_doubtful(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
-    """Return the checkpoints that may have been complete, newest first. No training starts at step 0 beside one.
-
-    A save that is known to have been cut short is not among them, so a fault in the first save ends no job.
-    """
-    unfinished = [each for each in checkpoints if each.status is Status.UNFINISHED]
-    counts = Counter(each.start for each in unfinished)
-    doubtful = [each for each in checkpoints if each.status in (Status.UNKNOWN, Status.DAMAGED)]
-    doubtful += [each for each in unfinished if counts[each.start] >= TOO_MANY_UNFINISHED]
+    """Return the checkpoints that may have been complete, newest first. No training starts at step 0 beside one."""
+    doubtful = (each for each in checkpoints if each.status in (Status.UNKNOWN, Status.DAMAGED))
     return sorted(doubtful, key=lambda each: -each.step)
 
 
@@ -148,25 +142,31 @@ def choose_superseded_steps(history: Sequence[Checkpoint], *, whole: set[int], o
     return ahead | (whole & {each.step for each in history})
 
 
-def choose_leftovers(checkpoints: Sequence[Checkpoint], own_start: int) -> list[Checkpoint]:
-    """Return what nobody waits for: the failed saves, the unfinished ones of earlier starts, and removed aliases."""
+def choose_leftovers(
+    checkpoints: Sequence[Checkpoint],
+    own_start: int,
+    next_step: int | None,
+    is_whole: Callable[[Checkpoint], bool],
+    is_only_edited: Callable[[Checkpoint, Checkpoint], bool],
+) -> list[Checkpoint]:
+    """Return the removed aliases, and each failed or interrupted save whose step a restart would not have to repeat.
 
-    def is_leftover(each: Checkpoint) -> bool:
-        if each.status is Status.UNFINISHED:
-            return each.start < own_start
-        return each.status in (Status.FAILED, Status.REMOVED)
-
-    return [each for each in checkpoints if is_leftover(each) and not each.is_users_copy]
-
-
-def choose_early_leftovers(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
-    """Return the leftovers that a start deletes before it saves.
-
-    It may be only an evaluation beside the job, so it leaves alone the last start that has begun a save.
-    An alias stays until the first save, so that a user who has removed a checkpoint by mistake can be told.
+    If ``next_step`` is about to be saved, its earlier attempts go too, so that repeated failures fill no volume.
+    The last one that has its main part stays, because the new attempt may not get as far.
     """
-    leftovers = choose_leftovers(checkpoints, max((each.start for each in checkpoints), default=0))
-    return [each for each in leftovers if each.status is not Status.REMOVED]
+    own = [each for each in checkpoints if not each.is_users_copy]
+    ended = [each for each in own if each.status is Status.UNFINISHED and each.start < own_start]
+    ended += [each for each in own if each.status is Status.FAILED]
+    resumed = choose_resumed(own, is_whole, is_only_edited) if ended else None
+    attempts = sorted((each for each in ended if each.step == next_step), key=lambda it: (it.start, it.repetition))
+    spared = [each for each in attempts if each.has_main_part][-1:]
+    leftovers = [it for it in ended if (resumed and it.step <= resumed.step) or (it in attempts and it not in spared)]
+    return leftovers + [each for each in own if each.status is Status.REMOVED]
+
+
+def choose_torn(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
+    """Return the saves that give way if the volume is too full for a start to begin, and so to repeat them."""
+    return [each for each in checkpoints if each.is_torn and not each.has_main_part and not each.is_users_copy]
 
 
 def choose_surplus(

@@ -88,7 +88,7 @@ class FolderEdits(TrainingMachine):
             self.save(steps, order=-1)
             self.nothing_is_deleted_too_early()
         room = max(self.keep, 1 + bool(self.job.best_step)) + self.extra_room
-        assert len(self.list_stored()) <= room, "the space is not bounded"
+        assert self.count_stored() <= room, "the space is not bounded"
 
     @precondition(lambda self: "copy" in self.faults)
     @rule(lost=st.sampled_from(list(LOST_FILES)), first=st.integers(0, 12), is_repeated=st.booleans())

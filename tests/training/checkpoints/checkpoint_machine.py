@@ -21,12 +21,13 @@ from hypothesis.stateful import (
 from small_trainer import SmallTrainer
 
 FAULTS = ("kill", "stale", "power", "full", "move", "rollback", "copy", "damage", "protection", "bucket", "repetition")
+SCRIPT_FAULTS = ("absence", "error")
 EDITS = ("compression", "state", "addition")
 LOST_ENTRIES = {"none": lambda _: False, "all": lambda _: True, "data": lambda name: name.startswith("part-")}
 
 
 class CheckpointMachine(FolderEdits):
-    def __init__(self, faults=FAULTS + EDITS):
+    def __init__(self, faults=FAULTS + SCRIPT_FAULTS + EDITS):
         super().__init__(faults)
 
     @precondition(lambda self: "kill" in self.faults)
@@ -35,6 +36,32 @@ class CheckpointMachine(FolderEdits):
         for _ in range(times):
             self.save_in_part([operations] * 3, 1, is_best)
             self.launch()
+
+    @precondition(lambda self: "absence" in self.faults and len(self.job.modules) > 1 and not self.job.processes)
+    @rule(rank=st.integers(0, 1), steps=st.lists(st.integers(1, 3), min_size=1, max_size=3), times=st.integers(1, 3))
+    def save_on_one_rank(self, rank, steps, times):
+        """The other ranks never enter the saves, and the job ends without an error."""
+        for _ in range(times):
+            for count in steps:
+                self.begin_save(self.job, count)
+                process, self.job.processes = self.job.processes[rank], []
+                process.advance()
+                assert not process.error, process.error
+                self.nothing_is_deleted_too_early()
+            self.launch()
+
+    @precondition(lambda self: "error" in self.faults and not self.job.processes)
+    @rule(rank=st.integers(0, 2), steps=st.integers(1, 3), times=st.sampled_from([1, 9]), restarts=st.booleans())
+    def fail_in_one_save(self, rank, steps, times, restarts):
+        """The script repeats the save at once, or after a restart. In the end it gives up, and is launched again."""
+        step = self.job.step + steps
+        for _ in range(times):
+            self.begin_save(self.job, step - self.job.step, failing_rank=rank % len(self.job.modules))
+            assert self.end_save(self.job)
+            self.nothing_is_deleted_too_early()
+            if restarts:
+                self.launch()
+        self.launch()
 
     @precondition(lambda self: self.is_bucket and self.uses_trainer)
     @rule(operations=st.integers(0, 12), steps=st.integers(0, 1))

@@ -22,7 +22,6 @@ from hypothesis.stateful import (
 from small_trainer import SmallTrainer
 
 from rallypoint.impl.training.checkpoints import files
-from rallypoint.impl.training.checkpoints.folder import NOT_ALL_RANKS
 
 OPERATIONS = st.sampled_from(range(96))  # Most saves make fewer file operations.
 
@@ -92,7 +91,7 @@ class TrainingMachine(CheckpointOracle):
             return chosen
         except RuntimeError as error:
             broken = Path(re.match("cannot resume from (.*?), because", str(error))[1])
-            assert not self.is_intact or NOT_ALL_RANKS in str(error), error  # noqa: PT017
+            assert not self.is_intact, error  # noqa: PT017
             self.remove(broken)
             return self.choose_checkpoint(job)
 
@@ -104,7 +103,7 @@ class TrainingMachine(CheckpointOracle):
         with mock.patch.multiple(dist, broadcast_object_list=broadcast, **group):
             return self.job.modules[rank].find_checkpoint(self.folder)
 
-    def begin_save(self, launch, steps=1, is_best=False):
+    def begin_save(self, launch, steps=1, is_best=False, failing_rank=None):
         if launch.processes:
             return
         if "repetition" not in self.faults:
@@ -113,11 +112,13 @@ class TrainingMachine(CheckpointOracle):
         if is_best and launch.trainer:
             launch.best_step = launch.step
         launch.save, text = Save(launch, launch.step, launch.best_step), str(len(self.saves))
-        self.saves.append(launch.save)
+        self.saves.append(begun := launch.save)
 
         def write(rank, checkpoint):
             for name in ("model", "optimizer"):
                 self.volume.write(checkpoint / f"part-{name}-{rank}", text)
+            if rank == failing_rank:
+                raise OSError(errno.EIO, "The script has failed after it has written its part")
 
         def save(rank):
             if launch.trainer:
@@ -126,6 +127,7 @@ class TrainingMachine(CheckpointOracle):
             else:
                 with launch.modules[rank].new_checkpoint(self.folder, launch.step, keep=self.keep) as checkpoint:
                     write(rank, checkpoint)
+            begun.has_rank_0_returned |= rank == 0
 
         launch.processes = [self.spawn(partial(save, rank)) for rank in range(len(launch.modules))]
 

@@ -78,12 +78,24 @@ def test_a_first_save_that_was_cut_short_is_only_a_warning(tmp_path, caplog):
     assert "its save was cut short" in caplog.text
 
 
-def test_saves_that_only_rank_0_has_entered_are_not_thrown_away(tmp_path):
-    save(start(tmp_path, "first")[:1], 10, 20, 30)
-    with pytest.raises(RuntimeError, match=r"checkpoint-30, because .* every rank") as refusal:
-        start(tmp_path, "second")
-    follow_advice(str(refusal.value))
+def test_saves_that_only_rank_0_has_entered_outlast_later_launches_and_can_be_accepted(tmp_path, caplog):
+    save(start(tmp_path, "first")[:1], 30)
+    save(start(tmp_path, "second"), 10, 20)
+    with pytest.raises(KeyboardInterrupt), start(tmp_path, "third")[0].saving(30):
+        raise KeyboardInterrupt
+    caplog.clear()
+    assert latest_parts(tmp_path) == ["second 20"] * 2
+    follow_advice(caplog.text)
     assert latest_parts(tmp_path) == ["first 30"]
+
+
+def test_a_checkpoint_that_a_restart_would_pass_over_replaces_no_incomplete_save(tmp_path):
+    save(workers := start(tmp_path, "first"), 10)
+    workers[0].save(20)
+    save(workers, 30)
+    (newest_checkpoint(tmp_path) / "part-1").unlink()
+    start(tmp_path, "second")[0].save(15)
+    assert parts(tmp_path / "start-000001/checkpoint-20") == ["first 20"]
 
 
 @pytest.mark.parametrize("record", ["discarded", "begun"])

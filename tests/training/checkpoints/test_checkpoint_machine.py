@@ -25,6 +25,30 @@ def test_restarts_that_save_the_same_step_again_do_not_fill_the_volume():
         state.teardown()
 
 
+@pytest.mark.parametrize(
+    ("size", "uses_trainer", "rule", "arguments"),
+    [
+        (2, False, "save_on_one_rank", {"rank": 0, "steps": [2, 3], "times": 6}),
+        (2, False, "save_on_one_rank", {"rank": 1, "steps": [2, 3], "times": 1}),
+        (2, False, "fail_in_one_save", {"rank": 1, "steps": 3, "times": 9, "restarts": False}),
+        (2, False, "fail_in_one_save", {"rank": 0, "steps": 3, "times": 9, "restarts": True}),
+        (1, True, "fail_in_one_save", {"rank": 0, "steps": 3, "times": 9, "restarts": True}),
+    ],
+)
+def test_an_incomplete_save_stays_until_its_step_is_reached_and_fills_no_volume(size, uses_trainer, rule, arguments):
+    state = CheckpointMachine()
+    try:
+        state.begin(size=size, uses_trainer=uses_trainer, keep=1)
+        getattr(state, rule)(**arguments)
+        state.the_space_is_bounded()
+        for _ in range(5):
+            state.save()
+            state.nothing_is_deleted_too_early()
+        assert {save.step for save, _ in state.list_parts()} == {5}
+    finally:
+        state.teardown()
+
+
 def save_one_step_many_times(state):
     try:
         state.begin(size=2, uses_trainer=False, keep=1)

@@ -9,6 +9,7 @@ from hypothesis import Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from rallypoint.impl.training.checkpoints import files, marks, owner
+from rallypoint.model.training.checkpoints import choice
 from rallypoint.model.training.checkpoints.choice import Status
 
 pytestmark = pytest.mark.ci
@@ -19,11 +20,23 @@ def take_unmarked_for_unfinished(checkpoint, read_status=marks.read_status):
     return Status.UNFINISHED if status in (Status.UNKNOWN, Status.DAMAGED) else status
 
 
+def choose_all_that_have_ended(checkpoints, own_start, *_):
+    interrupted = [each for each in checkpoints if each.status is Status.UNFINISHED and each.start < own_start]
+    return interrupted + [each for each in checkpoints if each.status is Status.FAILED]
+
+
+def spare_all_attempts(checkpoints, own_start, _next_step, *checks, choose_leftovers=choice.choose_leftovers):
+    return choose_leftovers(checkpoints, own_start, None, *checks)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("faults", "planted", "finding"),
     [
         (["copy"], (marks, "read_status", take_unmarked_for_unfinished), "deleted too early"),
+        (["absence"], (choice, "choose_leftovers", choose_all_that_have_ended), "no checkpoint replaces"),
+        (["error"], (choice, "choose_leftovers", choose_all_that_have_ended), "no checkpoint replaces"),
+        (["error", "kill"], (choice, "choose_leftovers", spare_all_attempts), "the space is not bounded"),
         (["damage"], (marks, "find_damage", lambda _: None), "is not complete"),
         (["power"], (files, "sync_local_writes", lambda _: None), "is not complete|is lost"),
         (["bucket"], (owner, "_move_remaining_files", lambda *_: None), "is lost|cannot resume|is not complete"),

@@ -350,7 +350,7 @@ def test_without_a_limit_nothing_is_deleted(tmp_path):
 def test_a_script_that_saves_only_on_rank_0_is_warned(tmp_path, caplog):
     save(start(tmp_path, "all"), 10, 20, 30)
     assert not caplog.text
-    save(start(tmp_path, "first")[:1], 40, 50, 60)
+    save(start(tmp_path, "first")[:1], 40, 50)
     assert "new_checkpoint" in caplog.text
 
 
@@ -412,7 +412,10 @@ def test_a_script_that_goes_back_by_itself_is_followed_and_loses_no_checkpoint(t
 def test_a_start_makes_room_if_a_failed_save_has_filled_the_volume(tmp_path):
     workers, mkdir = start(tmp_path, "first"), Path.mkdir
     save(workers, 10)
-    workers[0].save(20)
+    with suppress(OSError), workers[0].saving(20):
+        raise OSError(errno.ENOSPC, "No space left on device")
+    workers[0].save(30)
+    workers[1].save(40)
 
     def mkdir_if_there_is_room(path, **options):
         if (tmp_path / "start-000001/checkpoint-20").exists():
@@ -421,6 +424,7 @@ def test_a_start_makes_room_if_a_failed_save_has_filled_the_volume(tmp_path):
 
     with mock.patch.object(Path, "mkdir", mkdir_if_there_is_room):
         assert latest_parts(tmp_path) == ["first 10"] * 2
+    assert sorted(map(step_of, stored(tmp_path))) == [10, 30, 40]
 
 
 def test_a_start_that_only_reads_does_not_disturb_a_save(tmp_path):
