@@ -107,6 +107,8 @@ class CheckpointMachine(FolderEdits):
     def lose_power(self, entries):
         self.stale.clear()
         self.volume.lose_power(LOST_ENTRIES[entries])
+        left = self.list_parts()  # What an incomplete save has not synced is lost without a deletion.
+        self.known_parts = {part for part in self.known_parts if part[0].is_complete or part in left}
         self.the_choice_is_safe()
         self.launch()
 

@@ -42,7 +42,7 @@ def test_an_incomplete_save_stays_until_its_step_is_reached_and_fills_no_volume(
         getattr(state, rule)(**arguments)
         state.the_space_is_bounded()
         for _ in range(5):
-            state.save()
+            state.save(order=-1)
             state.nothing_is_deleted_too_early()
         assert {save.step for save, _ in state.list_parts()} == {5}
     finally:
