@@ -47,7 +47,7 @@ class Owner:
 
     @classmethod
     def take_over(cls, folder: Path) -> Owner:
-        """Begin a new start, and finish the moves and rollbacks that the earlier ones have begun."""
+        """Begin a new start, and clear up what the earlier ones have left."""
         created = [path for path in (folder, *folder.parents) if not path.exists()]
         try:
             owner = cls(folder, _take_number(folder))
@@ -68,7 +68,10 @@ class Owner:
         if owner.is_latest():
             owner._finish_moves()
             owner.finish_rollbacks()
-            owner.forget_complete_saves(scan(folder))
+            owner.forget_complete_saves(checkpoints := scan(folder))
+            for checkpoint in choice.choose_repeated(checkpoints, owner.number):  # Rank 0 may die before each save.
+                with suppress(OSError):  # The first save tries again, and reports it.
+                    owner.delete(checkpoint)
         return owner
 
     @property

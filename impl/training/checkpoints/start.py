@@ -181,7 +181,9 @@ class Start:
                 checkpoints = read_checkpoints(self.folder)
             self.owner.forget_complete_saves(checkpoints)
             whole, edited = cache(partial(is_whole, self.folder)), cache(partial(is_only_edited, self.folder))
-            doomed = choice.choose_leftovers(checkpoints, self.number, None if is_saved else step, whole, edited)
+            resumed = choice.choose_resumed([each for each in checkpoints if not each.is_users_copy], whole, edited)
+            doomed = choice.choose_leftovers(checkpoints, self.number, resumed)
+            doomed += choice.choose_repeated(checkpoints, self.number, None if is_saved else step)
             history = choice.list_history(checkpoints, self.number)
             has_saved = any(each.start in (self.number, PUBLISHED) and each.step in self.saves for each in history)
             unfinished = (it for it in checkpoints if it.start == self.number and it.status is Status.UNFINISHED)
@@ -209,7 +211,7 @@ class Start:
 
     def _delete(self, checkpoints: Sequence[Checkpoint]) -> None:
         """Delete these, and go on if one is write-protected or another user's."""
-        for checkpoint in checkpoints:
+        for checkpoint in dict.fromkeys(checkpoints):
             try:
                 self.owner.delete(checkpoint)
             except OSError as error:

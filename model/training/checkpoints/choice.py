@@ -142,26 +142,31 @@ def choose_superseded_steps(history: Sequence[Checkpoint], *, whole: set[int], o
     return ahead | (whole & {each.step for each in history})
 
 
-def choose_leftovers(
-    checkpoints: Sequence[Checkpoint],
-    own_start: int,
-    next_step: int | None,
-    is_whole: Callable[[Checkpoint], bool],
-    is_only_edited: Callable[[Checkpoint, Checkpoint], bool],
-) -> list[Checkpoint]:
-    """Return the removed aliases, and each failed or interrupted save whose step a restart would not have to repeat.
+def _has_ended(save: Checkpoint, own_start: int) -> bool:
+    """Tell whether this is an incomplete save that nobody waits for."""
+    is_interrupted = save.status is Status.UNFINISHED and save.start < own_start
+    return (is_interrupted or save.status is Status.FAILED) and not save.is_users_copy
 
-    If ``next_step`` is about to be saved, its earlier attempts go too, so that repeated failures fill no volume.
-    The last one that has its main part stays, because the new attempt may not get as far.
+
+def choose_leftovers(checkpoints: Sequence[Checkpoint], own_start: int, resumed: Checkpoint | None) -> list[Checkpoint]:
+    """Return the removed aliases, and the incomplete saves whose step the checkpoint ``resumed`` has reached."""
+    reached = [each for each in checkpoints if resumed and each.step <= resumed.step and _has_ended(each, own_start)]
+    return reached + [each for each in checkpoints if each.status is Status.REMOVED and not each.is_users_copy]
+
+
+def choose_repeated(
+    checkpoints: Sequence[Checkpoint], own_start: int, next_step: int | None = None
+) -> list[Checkpoint]:
+    """Return the incomplete saves that give way to other attempts at their step, so that failures fill no volume.
+
+    The latest attempt stays, and so does the one that got furthest. A save of ``next_step`` is about to replace both,
+    so there the furthest one stays only if it has its main part.
     """
-    own = [each for each in checkpoints if not each.is_users_copy]
-    ended = [each for each in own if each.status is Status.UNFINISHED and each.start < own_start]
-    ended += [each for each in own if each.status is Status.FAILED]
-    resumed = choose_resumed(own, is_whole, is_only_edited) if ended else None
-    attempts = sorted((each for each in ended if each.step == next_step), key=lambda it: (it.start, it.repetition))
-    spared = [each for each in attempts if each.has_main_part][-1:]
-    leftovers = [it for it in ended if (resumed and it.step <= resumed.step) or (it in attempts and it not in spared)]
-    return leftovers + [each for each in own if each.status is Status.REMOVED]
+    ended = sorted((it for it in checkpoints if _has_ended(it, own_start)), key=lambda it: (it.start, it.repetition))
+    latest = {each.step: each for each in ended}
+    furthest = {each.step: each for each in sorted(ended, key=lambda it: (it.has_main_part, not it.is_torn))}
+    kept = {each for each in (*latest.values(), *furthest.values()) if each.step != next_step}
+    return [each for each in ended if each not in kept and not (each.has_main_part and each is furthest[each.step])]
 
 
 def choose_torn(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:

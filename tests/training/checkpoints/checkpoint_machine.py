@@ -38,11 +38,13 @@ class CheckpointMachine(FolderEdits):
             self.launch()
 
     @precondition(lambda self: "absence" in self.faults and len(self.job.modules) > 1 and not self.job.processes)
-    @rule(rank=st.integers(0, 1), steps=st.lists(st.integers(1, 3), min_size=1, max_size=3), times=st.integers(1, 3))
+    @rule(
+        rank=st.integers(0, 1), steps=st.lists(st.integers(1, 3), min_size=1, max_size=3), times=st.sampled_from([1, 9])
+    )
     def save_on_one_rank(self, rank, steps, times):
         """The other ranks never enter the saves, and the job ends without an error."""
         for _ in range(times):
-            for count in steps:
+            for count in steps if len(self.job.modules) > 1 else ():
                 self.begin_save(self.job, count)
                 process, self.job.processes = self.job.processes[rank], []
                 process.advance()

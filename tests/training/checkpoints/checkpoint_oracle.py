@@ -51,6 +51,7 @@ class CheckpointOracle(RuleBasedStateMachine):
         self.is_intact = True  # The user has removed nothing, so the best checkpoint and each rollback must be there.
         self.lost_best_steps = set()  # Stale workers name these as their best, although the job has replaced them.
         self.safe_step = 0  # The job has been told that this step is saved.
+        self.tidied_step = 0  # This step was saved when rank 0 began the job's last successful save.
         self.extra_room = 0  # Stale workers delete nothing, so their saves need extra space.
 
     @invariant()
@@ -64,7 +65,7 @@ class CheckpointOracle(RuleBasedStateMachine):
 
         A Trainer counts its best checkpoint towards that limit. Another save of the same step may replace it.
         Any other save loses no file, unless a complete checkpoint has reached its step, or that step was saved again.
-        If rank 0 has stored its part, such a repetition must have stored that part, too.
+        If rank 0 has stored its part, another attempt at that step must still have that part.
         """
         if self.is_moving():
             return
@@ -78,11 +79,8 @@ class CheckpointOracle(RuleBasedStateMachine):
             assert newer, f"a file of step {save.step} was deleted too early"
             assert is_surplus, f"a file of step {save.step} was deleted too early"
         for save in {save for save, _ in self.known_parts - parts if not save.is_complete and not save.is_given_up}:
-            later = self.saves[self.saves.index(save) + 1 :]
-            is_repeated = any(
-                each.step == save.step and ((each, "part-optimizer-0") in parts or not save.has_rank_0_returned)
-                for each in later
-            )
+            others = [each for each in self.saves if each.step == save.step and each is not save]
+            is_repeated = any((each, "part-optimizer-0") in parts or not save.has_rank_0_returned for each in others)
             is_reached = any(step >= save.step for step in completed)
             is_abandoned = save.step >= save.launch.abandoned_from
             assert is_reached or is_repeated or is_abandoned, f"no checkpoint replaces the save of step {save.step}"
@@ -170,5 +168,6 @@ class CheckpointOracle(RuleBasedStateMachine):
     def count_stored(self):
         """Count the folders with data, except for two incomplete saves of each step that is ahead of the job."""
         stored = {part.parent for part in self.volume.list_parts() if "_superseded" not in part.parts}
+        reached = min(self.safe_step, self.tidied_step)
         incomplete = Counter(self.user.step_of(each) for each in stored if not self.has_all_marks(each))
-        return len(stored) - sum(min(count, 2) for step, count in incomplete.items() if step > self.safe_step)
+        return len(stored) - sum(min(count, 2) for step, count in incomplete.items() if step > reached)

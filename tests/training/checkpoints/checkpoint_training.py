@@ -139,7 +139,7 @@ class TrainingMachine(CheckpointOracle):
         errors = [process.error for process in processes if process.error]
         launch.save.is_complete = not errors
         if launch is self.job and not errors:
-            self.safe_step = max(self.safe_step, launch.step)
+            self.tidied_step, self.safe_step = self.safe_step, max(self.safe_step, launch.step)
         return errors
 
     @rule(steps=st.sampled_from([1, 2, 0]), is_best=st.booleans(), order=st.sampled_from([1, -1]))

@@ -29,7 +29,7 @@ def test_restarts_that_save_the_same_step_again_do_not_fill_the_volume():
     ("size", "uses_trainer", "rule", "arguments"),
     [
         (2, False, "save_on_one_rank", {"rank": 0, "steps": [2, 3], "times": 6}),
-        (2, False, "save_on_one_rank", {"rank": 1, "steps": [2, 3], "times": 1}),
+        (2, False, "save_on_one_rank", {"rank": 1, "steps": [2, 3], "times": 6}),
         (2, False, "fail_in_one_save", {"rank": 1, "steps": 3, "times": 9, "restarts": False}),
         (2, False, "fail_in_one_save", {"rank": 0, "steps": 3, "times": 9, "restarts": True}),
         (1, True, "fail_in_one_save", {"rank": 0, "steps": 3, "times": 9, "restarts": True}),

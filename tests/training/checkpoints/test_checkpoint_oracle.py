@@ -20,13 +20,9 @@ def take_unmarked_for_unfinished(checkpoint, read_status=marks.read_status):
     return Status.UNFINISHED if status in (Status.UNKNOWN, Status.DAMAGED) else status
 
 
-def choose_all_that_have_ended(checkpoints, own_start, *_):
+def choose_all_that_have_ended(checkpoints, own_start, _resumed):
     interrupted = [each for each in checkpoints if each.status is Status.UNFINISHED and each.start < own_start]
     return interrupted + [each for each in checkpoints if each.status is Status.FAILED]
-
-
-def spare_all_attempts(checkpoints, own_start, _next_step, *checks, choose_leftovers=choice.choose_leftovers):
-    return choose_leftovers(checkpoints, own_start, None, *checks)
 
 
 @pytest.mark.slow
@@ -36,7 +32,7 @@ def spare_all_attempts(checkpoints, own_start, _next_step, *checks, choose_lefto
         (["copy"], (marks, "read_status", take_unmarked_for_unfinished), "deleted too early"),
         (["absence"], (choice, "choose_leftovers", choose_all_that_have_ended), "no checkpoint replaces"),
         (["error"], (choice, "choose_leftovers", choose_all_that_have_ended), "no checkpoint replaces"),
-        (["error", "kill"], (choice, "choose_leftovers", spare_all_attempts), "the space is not bounded"),
+        (["error", "kill"], (choice, "choose_repeated", lambda *_: []), "the space is not bounded"),
         (["damage"], (marks, "find_damage", lambda _: None), "is not complete"),
         (["power"], (files, "sync_local_writes", lambda _: None), "is not complete|is lost"),
         (["bucket"], (owner, "_move_remaining_files", lambda *_: None), "is lost|cannot resume|is not complete"),
