@@ -180,10 +180,11 @@ class Start:
                 self.owner.finish_rollbacks()
                 checkpoints = read_checkpoints(self.folder)
             self.owner.forget_complete_saves(checkpoints)
+            self._delete(repeated := choice.choose_repeated(checkpoints, self.number, None if is_saved else step))
+            checkpoints = [each for each in checkpoints if each not in repeated]
             whole, edited = cache(partial(is_whole, self.folder)), cache(partial(is_only_edited, self.folder))
             resumed = choice.choose_resumed([each for each in checkpoints if not each.is_users_copy], whole, edited)
             doomed = choice.choose_leftovers(checkpoints, self.number, resumed)
-            doomed += choice.choose_repeated(checkpoints, self.number, None if is_saved else step)
             history = choice.list_history(checkpoints, self.number)
             has_saved = any(each.start in (self.number, PUBLISHED) and each.step in self.saves for each in history)
             unfinished = (it for it in checkpoints if it.start == self.number and it.status is Status.UNFINISHED)
@@ -211,7 +212,7 @@ class Start:
 
     def _delete(self, checkpoints: Sequence[Checkpoint]) -> None:
         """Delete these, and go on if one is write-protected or another user's."""
-        for checkpoint in dict.fromkeys(checkpoints):
+        for checkpoint in checkpoints:
             try:
                 self.owner.delete(checkpoint)
             except OSError as error:

@@ -76,7 +76,8 @@ class CheckpointOracle(RuleBasedStateMachine):
             needed = self.keep - len({it.best_step for it in newer if it.best_step and it.best_step < save.step})
             is_replaced = any(each.step == save.step for each in self.saves if each is not save)
             is_surplus = is_replaced or sum(step > save.step for step in completed) >= needed
-            assert newer, f"a file of step {save.step} was deleted too early"
+            was_damaged = sum(each is save for each, _ in self.known_parts) < 2 * len(save.launch.modules)
+            assert newer or (was_damaged and is_replaced), f"a file of step {save.step} was deleted too early"
             assert is_surplus, f"a file of step {save.step} was deleted too early"
         for save in {save for save, _ in self.known_parts - parts if not save.is_complete and not save.is_given_up}:
             others = [each for each in self.saves if each.step == save.step and each is not save]
