@@ -108,16 +108,31 @@ def test_healthy_workers_of_a_failed_job_may_finish_before_their_node_fails(caus
     assert (order.is_job_over, order.has_lost_store) == (True, cause == STORE_HOST_LEFT)
 
 
-def test_workers_of_a_failed_job_outlast_its_store_but_not_the_next_one():
+@pytest.mark.parametrize("store", ["refuses", "is replaced", "is silent"])
+def test_workers_of_a_failed_job_end_with_its_store(store):
+    """A silent store may only be cut off for a moment, which PyTorch's agent outlasts, too."""
     record = RECORD._replace(phase=FAILED, cause=WORKER_FAILURE)
     node = make_member(1, store_outlives_job=False)
     play = Play(phases.Concluding(make_round(1, record)), node, record=record, news=News(RUNNING))
-    play.run(do.StopWorkers, until_s=LIMITS.lifetime_s).script.is_reachable = False
-    assert not play.run(do.StopWorkers, until_s=2 * LIMITS.lifetime_s).did(do.StopWorkers)
-    play.script.is_reachable, play.script.record = True, Record()
-    assert play.run(do.StopWorkers, until_s=play.elapsed_s + 2 * LIMITS.traceback_s).did(do.StopWorkers)
+    assert not play.run(do.StopWorkers, until_s=LIMITS.lifetime_s).did(do.StopWorkers)
+    play.script.is_reachable, play.script.record = store != "refuses", Record()
+    if store == "is silent":
+        asked_at = START_TIME + play.elapsed_s - 5
+        play.script.answers[do.ReadRecord] = events.Failed(Problem(Trouble.UNREACHABLE), asked_at=asked_at)
+        assert not play.run(do.StopWorkers, until_s=play.elapsed_s + LIMITS.grace_s - 6).did(do.StopWorkers)
+    assert play.run(do.StopWorkers, until_s=play.elapsed_s + 5).did(do.StopWorkers)
     assert play.run().trouble is Trouble.CLOSED
-    assert len(play.all(do.CloseRun)) == 1
+    assert play.one(do.StopWorkers).order.has_lost_store
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+@pytest.mark.parametrize("have_left", [False, True])
+def test_a_healthy_host_of_a_failed_job_keeps_its_store_for_the_other_members(has_failed, have_left):
+    record = RECORD._replace(phase=FAILED, cause=WORKER_FAILURE)
+    node = make_member(link={"hosts_store": True}, store_outlives_job=False)._replace(had_workers_failed=has_failed)
+    play = Play(phases.AwaitingReaders(START_TIME + LIMITS.cut_off_reader_s), node, record=record)
+    play.script.marked = frozenset(member.ticket for member in play.script.roster.members if have_left)
+    assert play.run().elapsed_s == pytest.approx(0 if has_failed or have_left else LIMITS.barrier_s, abs=1)
 
 
 @pytest.mark.parametrize("phase", [RUNNING, SUCCEEDED, FAILED])

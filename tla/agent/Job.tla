@@ -429,7 +429,7 @@ AnnouncesSignal(workers) == workers = "running"
 HeedsFatalExit == TRUE
 
 \* Once failed workers have ended the job, a member dismisses its guard, and takes its action "exit" only when its own
-\* workers have ended, are blocked, or must obey a signal.  Liveness assumes that one of these happens.
+\* workers have ended, are blocked or must obey a signal, or the store has ended.  Liveness assumes one of these.
 LetsWorkersFinish(r) == r.phase = "failed" /\ r.cause \in {"worker failure", "membership change"}
 
 \* A node exits with 0 without work only if its own command has run since it started.

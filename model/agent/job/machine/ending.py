@@ -21,7 +21,14 @@ from rallypoint.model.agent.job.machine.actions import (
     ReturnResult,
     UpdateRecord,
 )
-from rallypoint.model.agent.job.machine.common import close_run, end_work, order_stop, reconsider_predecessor
+from rallypoint.model.agent.job.machine.common import (
+    close_run,
+    end_outage,
+    end_work,
+    order_stop,
+    reconsider_predecessor,
+    ride_out,
+)
 from rallypoint.model.agent.job.machine.events import (
     Done,
     Entered,
@@ -42,6 +49,8 @@ from rallypoint.model.agent.job.record import ENDED, RUNNING, STOPPED_BY_OPERATO
 from rallypoint.model.agent.job.roster import Roster
 from rallypoint.model.agent.job.state import NO_RECORD
 
+REFUSAL_S = 2.0  # A request that fails within this time was refused. One to a silent store takes longer.
+
 
 def step_concluding(phase: Concluding, event: Event, node: NodeState, now: float) -> Ready | None:
     round, record = phase.round, phase.round.record
@@ -51,12 +60,8 @@ def step_concluding(phase: Concluding, event: Event, node: NodeState, now: float
         case RoundRead(roster=roster, fates=fates):
             lost = node.read_time_lost(record, now)
             return _announce_end(phase, node, messages.describe_end(record, roster, fates, lost))
-        case RecordRead(found) if found.job_id != record.job_id:
-            line = "another launch has opened a store at this endpoint, so the workers of the failed job stop"
-            return _fail_with_job(phase, node, has_lost_store=True).after(Log(line, "WARNING"))
         case RecordRead() | Failed(_, ReadRecord()):
-            phase = replace(phase, deadline=now + node.limits.traceback_s)
-            return perform(phase, node, AwaitNews(poll_interval_s(round.size)))
+            return _follow_store(phase, event, node, now)
         case Failed(Problem(Trouble.UNREACHABLE)):
             is_stopped = record.cause == STOPPED_BY_OPERATOR
             return _announce_end(phase, node, messages.JOB_IS_STOPPED if is_stopped else f"the job has {record.phase}")
@@ -83,6 +88,21 @@ def step_concluding(phase: Concluding, event: Event, node: NodeState, now: float
         case Done() | News():
             return _fail_with_job(phase, node)
     return None
+
+
+def _follow_store(phase: Concluding, event: RecordRead | Failed, node: NodeState, now: float) -> Ready:
+    """Let the workers of a failed job go on for as long as its TCPStore lasts, as PyTorch's agent does.
+
+    A store that refuses a request has ended. One that is silent may only be cut off, and gets the grace period.
+    """
+    going_on = perform(phase, node, AwaitNews(poll_interval_s(phase.round.size)))
+    if isinstance(event, RecordRead):
+        if event.record.job_id == phase.round.record.job_id:
+            return end_outage(going_on, now)
+    elif now - event.asked_at > REFUSAL_S and (ready := ride_out(event, going_on, now, node.limits.grace_s)):
+        return ready
+    line = "the store of the failed job has ended, so the workers of this node stop"
+    return _fail_with_job(phase, node, has_lost_store=True).after(Log(line, "WARNING"))
 
 
 def _fail_with_job(phase: Concluding, node: NodeState, *, has_lost_store: bool = False) -> Ready:

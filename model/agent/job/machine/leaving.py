@@ -8,6 +8,9 @@ other nodes have exited, or when they stay fewer than MIN for the grace period. 
 The job's outcome is lost with the store. So the host waits ``Limits.linger_s`` for the others to exit, and
 ``Limits.cut_off_reader_s`` for finished nodes that are cut off. Any other node that is cut off or still stops its
 workers misses the outcome, and fails after ``join_timeout``.
+
+The healthy workers of a failed job are stopped when its store ends. So a host whose own workers have not failed waits
+``Limits.barrier_s`` for the other members, as PyTorch's agent does in its exit barrier.
 """
 
 from __future__ import annotations
@@ -53,7 +56,8 @@ from rallypoint.model.agent.job.machine.phases import AwaitingReaders, ClosingSt
 from rallypoint.model.agent.job.machine.state import NodeState, Ready, enter, perform, sleep
 from rallypoint.model.agent.job.machine.updates import NoteThatHostLeaves
 from rallypoint.model.agent.job.machine.values import Problem, Trouble
-from rallypoint.model.agent.job.record import ENDED, STOPPED_BY_OPERATOR, RollCall
+from rallypoint.model.agent.job.record import ENDED, STOPPED_BY_OPERATOR, Record, RollCall
+from rallypoint.model.agent.job.roster import Roster
 
 HOST_POLL_INTERVAL_S = 0.5
 READER_POLL_INTERVAL_S = 0.05
@@ -127,8 +131,10 @@ def step_awaiting_readers(phase: AwaitingReaders, event: Event, node: NodeState,
             return read(ReadRound(record))
         case RoundRead(record, roster) if record.cause == STOPPED_BY_OPERATOR:
             # The command can wait for the workers only while it has a store to ask.
-            present = (member for rank, member in enumerate(roster.members) if rank not in record.missing)
-            return read(ReadMarks(tuple(member.ticket for member in present)))
+            return read(_read_marks_of_present(record, roster))
+        case RoundRead(record, roster) if node.rules.lets_workers_finish(record) and not node.had_workers_failed:
+            phase = replace(phase, deadline=now + max(node.limits.barrier_s, node.limits.cut_off_reader_s))
+            return read(_read_marks_of_present(record, roster))
         case RoundRead(roster=roster):
             return read(CallRoll(roster.members, frozenset()))
         case RollCalled(RollCall() as call):
@@ -142,6 +148,10 @@ def step_awaiting_readers(phase: AwaitingReaders, event: Event, node: NodeState,
         case RecordRead() | RollCalled() | MarksRead() | Failed() | Aborted():
             return enter(ClosingStore(), node, "it waits for nobody")
     return None
+
+
+def _read_marks_of_present(record: Record, roster: Roster) -> ReadMarks:
+    return ReadMarks(tuple(member.ticket for rank, member in enumerate(roster.members) if rank not in record.missing))
 
 
 def step_closing_store(phase: ClosingStore, event: Event, node: NodeState, now: float) -> Ready | None:
