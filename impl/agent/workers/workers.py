@@ -111,6 +111,12 @@ class LocalWorkers:
             self._hang = Failure(WAITED, self._first_rank + local_rank, None, message)
             tell(f"{message}, which exceeds hang_timeout", logging.ERROR)
 
+    def note_unhealthy(self) -> None:
+        """Take note that PyTorch calls the workers UNHEALTHY. They fail without an exit, as they do in a hang."""
+        if not self.has_failed:
+            self._hang = outcome.describe_unhealthy(self._first_rank, self.processes.read_samples())
+            tell(self._hang.message, logging.ERROR)
+
     def note_failures(self, exit_codes: Mapping[int, int]) -> None:
         """Take note of failed workers that PyTorch has reaped before ``wait`` could see their exit codes."""
         self.processes.wait(0)

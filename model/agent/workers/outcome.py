@@ -14,6 +14,7 @@ from rallypoint.model.agent.job.evidence import (
     BUSY,
     HUNG,
     IDLE,
+    OWN,
     PEER,
     WAITED,
     WAITING,
@@ -31,7 +32,7 @@ from rallypoint.model.agent.workers.failures import (
     killing_signal,
     most_telling,
 )
-from rallypoint.model.agent.workers.status import Track, WorkerStatus
+from rallypoint.model.agent.workers.status import Sample, Track, WorkerStatus
 
 LONGEST_STEP_S = 10.0  # A worker that has made no collective for so long does not seem to train with its peers.
 
@@ -65,6 +66,12 @@ def have_failed(
     """A forewarned worker may exit with 0 before its work is done, so its exit is no success."""
     has_forewarned_ended = any(local_rank in exit_codes for local_rank in forewarned)
     return bool(find_failed_exits(exit_codes, signalled)) or has_forewarned_ended or hang is not None
+
+
+def describe_unhealthy(first_rank: int, samples: Mapping[int, Sample]) -> Failure:
+    """PyTorch does not say which worker is unhealthy. Its own check looks for one in uninterruptible sleep."""
+    stuck = [local_rank for local_rank, sample in samples.items() if sample.awaits_disk]
+    return Failure(OWN, first_rank + min(stuck, default=0), None, "PyTorch calls the workers UNHEALTHY")
 
 
 def choose_cause(failures: Iterable[Failure], hang: Failure | None) -> Failure | None:

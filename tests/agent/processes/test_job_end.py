@@ -8,6 +8,7 @@ import pytest
 from torch.distributed.elastic.agent.server import api
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import RendezvousClosedError
 from torch.distributed.launcher import api as launcher
 from whole_jobs import Job
@@ -178,6 +179,25 @@ def test_a_patch_of_pytorchs_agent_runs_and_the_log_says_what_is_lost(owner, nam
     template, reason = warn.call_args.args
     assert f"{owner.__name__}.{name}" in reason
     assert "hang_timeout" in template
+
+
+@pytest.mark.parametrize("max_restarts", [0, 1])
+@isolated(120)
+def test_unhealthy_workers_count_as_a_failure(max_restarts):
+    class Agent(elastic_agent.RallypointAgent):
+        def _monitor_workers(self, group):
+            if self._remaining_restarts == max_restarts:
+                return api.RunResult(api.WorkerState.UNHEALTHY)
+            return super()._monitor_workers(group)
+
+    launcher.LocalElasticAgent = Agent
+    config = launcher.LaunchConfig(1, 1, 1, rdzv_backend=C10D, rdzv_endpoint="127.0.0.1:0", max_restarts=max_restarts)
+    launch = partial(launcher.elastic_launch(config, "sh"), "-c", '[ "$RALLYPOINT_FAILURE_COUNT" = 1 ] || sleep 999')
+    if max_restarts:
+        assert launch() == {0: None}
+    else:
+        with pytest.raises(ChildFailedError, match="UNHEALTHY"):
+            launch()
 
 
 def run_own_loop(agent, role):
