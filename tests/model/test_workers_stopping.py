@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 from worker_samples import HANDLES_ERROR
 
@@ -21,6 +23,8 @@ from rallypoint.model.agent.workers.stopping import (
     StopState,
     Survey,
 )
+
+Trainer = partial(Leftover, may_train=True)
 
 
 @pytest.mark.parametrize("first", [SIGINT, SIGTERM])
@@ -95,7 +99,7 @@ def test_a_hook_that_keeps_failing_leaves_the_handler_its_time():
 def test_a_leftover_gets_sigterm_when_the_manual_says(traits, works_until, has_worker, due_s):
     machine, times = StopState(Stop(SIGTERM, 10), 0), []
     for now in range(10):
-        leftover = Leftover(7, is_fork=True, work=min(now, works_until), **traits)
+        leftover = Trainer(7, is_fork=True, work=min(now, works_until), **traits)
         machine, actions, _ = stopping.step_stop(machine, Survey((LivingWorker(0),) * has_worker, (leftover,)), now)
         times += [now for it in actions if isinstance(it, stopping.SignalLeftovers)]
     assert min(times, default=None) == due_s
@@ -115,7 +119,8 @@ def test_a_stop_waits_only_for_a_leftover_whose_work_could_be_lost(each_second, 
     machine, times = StopState(Stop(SIGTERM, 30), 0), []
     for now in range(30):
         usage = Usage(*(amount * (100 + now) for amount in each_second))
-        child = descendants.describe_leftover(SignalHistory(), Process(7, 1, 1), usage, catches_sigterm=False)
+        history = SignalHistory(trainers=frozenset({7}))
+        child = descendants.describe_leftover(history, Process(7, 1, 1), usage, catches_sigterm=False)
         machine, actions, _ = stopping.step_stop(machine, Survey((), (child,), has_files=has_files), now)
         times += [now for it in actions if isinstance(it, SignalLeftovers)]
     assert min(times) == due_s
@@ -129,7 +134,7 @@ def test_a_stop_waits_only_for_a_leftover_whose_work_could_be_lost(each_second, 
 def test_a_stop_waits_for_a_leftover_whose_connections_move_much_data(queues, due_s):
     machine, times = StopState(Stop(SIGTERM, 30), 0), []
     for now in range(30):
-        machine, actions, _ = stopping.step_stop(machine, Survey((), (Leftover(7, unsent_bytes=queues[now % 2]),)), now)
+        machine, actions, _ = stopping.step_stop(machine, Survey((), (Trainer(7, unsent_bytes=queues[now % 2]),)), now)
         times += [now for it in actions if isinstance(it, SignalLeftovers)]
     assert min(times) == due_s
 
@@ -138,9 +143,9 @@ def test_a_stop_waits_for_a_leftover_whose_connections_move_much_data(queues, du
     ("was_signalled", "traits", "due_s"), [(True, {}, 27), (True, {"only_loads_data": True}, 27), (False, {}, 3)]
 )
 def test_a_script_that_outlives_its_shell_keeps_its_descendants(was_signalled, traits, due_s):
-    machine, times, fork = StopState(Stop(SIGTERM, 30), 0), [], Leftover(7, is_fork=True, **traits)
+    machine, times, fork = StopState(Stop(SIGTERM, 30), 0), [], Trainer(7, is_fork=True, **traits)
     for now in range(30):
-        script = Leftover(6, was_signalled=was_signalled, is_script=True)
+        script = Trainer(6, was_signalled=was_signalled, is_script=True)
         machine, actions, _ = stopping.step_stop(machine, Survey((), (script, fork)), now)
         times += [now for it in actions if isinstance(it, stopping.SignalLeftovers)]
     assert min(times) == due_s
@@ -182,7 +187,7 @@ def test_idle_forks_end_after_three_seconds_and_other_programs_after_them(are_fo
     state = StopState(Stop(stopping.SIGTERM, 30), 0)
     signalled_at: dict[int, int] = {}
     for now in range(8):
-        leftovers = (Leftover(pid, is_fork, was_signalled=pid in signalled_at) for pid, is_fork in enumerate(are_forks))
+        leftovers = (Trainer(pid, is_fork, was_signalled=pid in signalled_at) for pid, is_fork in enumerate(are_forks))
         state, actions, _ = stopping.step_stop(state, Survey((), tuple(leftovers)), now)
         signalled_at |= {pid: now for it in actions if isinstance(it, SignalLeftovers) for pid in it.pids}
     assert signalled_at == {pid: 3 if is_fork or not any(are_forks) else 6 for pid, is_fork in enumerate(are_forks)}
@@ -294,7 +299,8 @@ def test_a_signal_reaches_the_group_without_its_data_loaders_and_spared_forks(is
 
 
 def test_an_idle_fork_with_a_handler_is_killed_so_that_it_neither_saves_nor_delays_the_next_round():
-    fork = descendants.describe_leftover(SignalHistory(), Process(7, 1, 1, True), Usage(), catches_sigterm=True)
+    history = SignalHistory(trainers=frozenset({7}))
+    fork = descendants.describe_leftover(history, Process(7, 1, 1, True), Usage(), catches_sigterm=True)
     first = stopping.step_stop(StopState(Stop(SIGTERM, 30), 0), Survey((), (fork,)), 0)
     assert first.actions == ()
     assert SignalLeftovers(frozenset({7}), SIGKILL) in stopping.step_stop(first.state, Survey((), (fork,)), 3).actions
@@ -364,5 +370,30 @@ def test_one_worker_that_needs_no_peer_makes_its_node_independent(other, seconds
 @pytest.mark.parametrize("is_commanded", [False, True])
 def test_an_operators_stop_also_ends_a_fork_that_trains(is_commanded):
     order = StopOrder(Sequel.END_OF_WORK, is_commanded=is_commanded, is_job_over=True)
-    reach = stopping.plan_stop(order, (), 30, False, False, False).reach
-    assert (reach.covers(may_train=True), reach.covers(may_train=False)) == (is_commanded, False)
+    assert stopping.plan_stop(order, (), 30, False, False, False).ends_trainers == is_commanded
+
+
+WORKER, AGENT, SCRIPT = 1, 99, 50
+
+
+@pytest.mark.parametrize(
+    ("exit_code", "signalled", "living", "trainers"),
+    [
+        (1, None, [Process(2, AGENT, 2, name=b"python"), Process(3, AGENT, 3, True)], set()),
+        (1, None, [Process(2, AGENT, WORKER, name=b"python"), Process(3, AGENT, WORKER, True, name=b"sh")], set()),
+        (1, None, [Process(2, AGENT, WORKER, True, name=b"python")], {2}),
+        (-9, None, [Process(2, AGENT, WORKER, name=b"python3"), Process(3, AGENT, WORKER, name=b"rsync")], {2}),
+        (1, None, [Process(2, AGENT, 2), Process(SCRIPT, 2, SCRIPT), Process(4, SCRIPT, 4)], {2, SCRIPT}),
+        (1, None, [Process(2, AGENT, 2, uses_store=True), Process(3, AGENT, 3, True, uses_store=True)], {2}),
+        (-15, [], [Process(2, AGENT, WORKER, True, name=b"python"), Process(3, 2, WORKER)], set()),
+        (-15, [2], [Process(2, AGENT, WORKER), Process(3, 2, WORKER), Process(4, AGENT, WORKER)], {2, 3}),
+    ],
+    ids=["detached", "attached", "copy", "killed", "wrapper", "store", "handler", "started again"],
+)
+def test_only_a_descendant_that_may_train_has_to_end(exit_code, signalled, living, trainers):
+    history = SignalHistory()
+    if signalled is not None:
+        everyone = [Process(WORKER, AGENT, WORKER), *(it for it in living if it.pid in signalled)]
+        history, _ = descendants.signal_group(history, WORKER, SIGTERM, everyone, lambda _: False)
+    history = descendants.find_trainers(history, living, {SCRIPT}, {WORKER: exit_code})
+    assert history.trainers == trainers

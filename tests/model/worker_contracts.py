@@ -76,7 +76,7 @@ def a_worker_that_may_be_training_gets_its_signal_at_once(stop: Stop, has_errors
 
 @Contract.drawing(stop=STOPS, pauses=st.lists(st.integers(0, 8), min_size=1, max_size=5))
 def a_leftover_that_works_gets_its_time(stop: Stop, pauses: Sequence[int]) -> None:
-    surveys = [(pause, Survey((), (Leftover(7, work=work),))) for work, pause in enumerate(pauses, 1)]
+    surveys = [(pause, Survey((), (Leftover(7, work=work, may_train=True),))) for work, pause in enumerate(pauses, 1)]
     for now, _, step in play(stop, surveys):
         assert SignalLeftovers(frozenset({7})) not in step.actions or now >= 0.9 * stop.timeout_s
 

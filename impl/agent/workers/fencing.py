@@ -45,6 +45,8 @@ class Guard:
     """The agent's end of its guard process (``guard.py``), which says ``word`` on ``listener`` if the agent dies."""
 
     def __init__(self, listener: socket.socket | None = None, word: str = "", run_id: str = NO_ID) -> None:
+        self.earlier_families: list[guard.ProcessFamily] = []
+        """The past rounds that may have left a process, which the agent has to reap."""
         self._listener = listener
         self._owner = _describe_owner(os.getpid(), run_id)
         self._deadline = math.inf

@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from rallypoint.model.agent.workers.saves import WrittenFile
 from rallypoint.model.agent.workers.status import Sample, WorkerStatus
-from rallypoint.model.agent.workers.stopping import Leftover, Reach
+from rallypoint.model.agent.workers.stopping import Leftover
 
 
 class Processes(Protocol):
@@ -61,8 +61,8 @@ class Processes(Protocol):
 
     def signal_leftover(self, pid: int, number: int) -> None: ...
 
-    def kill(self, reach: Reach = Reach.EVERYTHING) -> None:
-        """Kill these processes of the round, and wait until they have ended."""
+    def kill(self, *, ends_trainers: bool = True) -> None:
+        """Kill the running workers with their groups, and the leftovers that may train. Wait until they have ended."""
 
     def read_status(self) -> dict[int, WorkerStatus]:
         """Return the status of the workers that have a hook."""
@@ -84,4 +84,4 @@ class Processes(Protocol):
         """Let the processes that the workers have left behind go on, beyond the end of the agent."""
 
     def close(self) -> None:
-        """Kill what is left of the round, unless it was released."""
+        """Kill the workers and the leftovers that may train, unless they were released."""

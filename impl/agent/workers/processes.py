@@ -7,8 +7,9 @@ import logging
 import math
 import os
 import select
+import signal
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,11 +18,12 @@ from rallypoint.impl.agent.workers.fencing import Guard, KillOnAgentDeath
 from rallypoint.impl.agent.workers.gpus import GpuQuery
 from rallypoint.impl.agent.workers.guard import GUARD_VARIABLE, ProcessFamily
 from rallypoint.impl.agent.workers.hooks import WorkerHooks
+from rallypoint.impl.core.log import tell
 from rallypoint.model.agent.workers import descendants
 from rallypoint.model.agent.workers.descendants import Delivery, SignalHistory
 from rallypoint.model.agent.workers.saves import WrittenFile
 from rallypoint.model.agent.workers.status import Sample, WorkerStatus
-from rallypoint.model.agent.workers.stopping import SIGTERM, Leftover, Reach
+from rallypoint.model.agent.workers.stopping import SIGKILL, SIGTERM, Leftover
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +33,9 @@ LISTING_INTERVAL_S = 1.0  # A list of all processes takes milliseconds.
 
 def _describe(process: guard.Process) -> descendants.Process:
     only_loads_data = process.name == DATA_LOADER_NAME
-    return descendants.Process(process.pid, process.parent, process.group, process.is_fork, only_loads_data)
+    return descendants.Process(
+        process.pid, process.parent, process.group, process.is_fork, only_loads_data, name=process.name
+    )
 
 
 def _describe_member(process: guard.Process) -> descendants.Process:
@@ -49,10 +53,17 @@ def _deliver(delivery: Delivery) -> None:
         send(delivery.pid, delivery.number)
 
 
+def _tell_of_signal(process: guard.Process | None, number: int) -> None:
+    if process is not None:
+        name, what = process.name.decode(errors="replace"), signal.Signals(number).name
+        tell(f"sent {what} to process {process.pid} ({name}), which a worker has started", logging.WARNING)
+
+
 class WorkerProcesses:
     """See ``Processes``. No worker is reaped here, because PyTorch does that."""
 
-    def __init__(self, round_guard: Guard) -> None:
+    def __init__(self, round_guard: Guard, store_port: int | None = None) -> None:
+        self._store_port = store_port
         self.exit_codes: dict[int, int | None] = {}
         self._token = guard.create_token()
         self._pids: dict[int, int] = {}
@@ -60,8 +71,8 @@ class WorkerProcesses:
         self._error_files: Mapping[int, str] = {}
         self._all_pids: Mapping[int, int] = {}
         self._history = SignalHistory()
-        self._groups: set[int] = set()
-        """The workers' process groups. Functions share that of the agent."""
+        self._groups: dict[int, int] = {}
+        """Each worker's process group. Functions share that of the agent."""
         self._reaped_at = -math.inf
         self._survivors: set[int] = set()
         self._kept_pids: set[int] = set()
@@ -117,7 +128,7 @@ class WorkerProcesses:
         self._guard.tell("workers", *pids.values())
         for local_rank, pid in pids.items():
             self._family.mark(pid)
-            self._groups.add(process.group if (process := guard.read_process(pid)) else pid)
+            self._groups[local_rank] = process.group if (process := guard.read_process(pid)) else pid
             with suppress(ProcessLookupError):
                 self._kernel_kills.append(KillOnAgentDeath(pid))
             with suppress(AttributeError, OSError):  # Before Linux 5.3, an exit is seen at the end of a wait.
@@ -141,7 +152,7 @@ class WorkerProcesses:
                     self._note_exit(local_rank, None)
         if self._pids and time.monotonic() > self._reaped_at + LISTING_INTERVAL_S and orphans.has_ended_child():
             self._reaped_at = time.monotonic()
-            self._reap_orphans()
+            self._reap_orphans_of_all_rounds()
 
     def keep(self, local_rank: int) -> None:
         pid = self._pids[local_rank]
@@ -180,36 +191,47 @@ class WorkerProcesses:
 
     def list_leftovers(self) -> tuple[Leftover, ...]:
         scripts = set(map(self._hooks.pid_of, self.exit_codes))
-        living = [_describe(process) for process in self._reap_orphans()]
+        living = [_describe(process) for process in self._reap_orphans(self._family)]
+        connections = self._find_trainers(living)
         self._history = descendants.note_leftovers(self._history, living)
-        unsent = procfs.read_unsent_bytes([process.pid for process in living if not process.only_loads_data])
-        may_train = self._recognize_training(living)
         return tuple(
             descendants.describe_leftover(
                 self._history, it, procfs.read_usage([it.pid]), catches_sigterm=procfs.catches(it.pid, SIGTERM)
             )._replace(
-                is_script=it.pid in scripts, may_train=may_train(it.pid, it.group), unsent_bytes=unsent.get(it.pid, 0)
+                is_script=it.pid in scripts, unsent_bytes=sum(each.unsent_bytes for each in connections.get(it.pid, ()))
             )
             for it in living
         )
 
-    def _recognize_training(self, living: Sequence[descendants.Process]) -> Callable[[int, int], bool]:
-        """Return a test of a pid and its process group: may that process be training?"""
-        scripts = self._hooks.pids()
-        left = descendants.find_left_by_handlers(self._history, living, scripts)
-        return lambda pid, group: pid in scripts or (group in self._groups and pid not in left)
+    def _find_trainers(self, living: Sequence[descendants.Process]) -> dict[int, list[procfs.Connection]]:
+        """Note in the history which of these processes may train. Return the connections that were read for that."""
+        connections = procfs.read_connections([it.pid for it in living if not it.only_loads_data])
+        users = {pid for pid, some in connections.items() if any(it.remote_port == self._store_port for it in some)}
+        living = [it._replace(uses_store=it.pid in users, is_cleaner=guard.is_cleaner(it.pid)) for it in living]
+        exit_codes = {group: self.exit_codes.get(rank, -SIGKILL) for rank, group in self._groups.items()}
+        self._history = descendants.find_trainers(self._history, living, self._hooks.pids(), exit_codes)
+        return connections
 
     def signal_leftover(self, pid: int, number: int) -> None:
         self._history = self._history._replace(signalled=self._history.signalled | {pid})
+        _tell_of_signal(guard.read_process(pid), number)
         _deliver(Delivery(pid, number))
 
-    def kill(self, reach: Reach = Reach.EVERYTHING) -> None:
+    def kill(self, *, ends_trainers: bool = True) -> None:
         workers = set(self._pids.values())
-        may_train = self._recognize_training([_describe(it) for it in self._family.list_members(workers)])
+        living = {it.pid: _describe(it) for it in self._family.list_members(workers) if it.is_alive}
+        self._find_trainers(list(living.values()))
+        trainers = self._history.trainers if ends_trainers else frozenset()
+        groups, told = {living[pid].group for pid in trainers}, set(workers)
 
         def is_meant(process: guard.Process) -> bool:
-            is_of_worker = process.pid in workers or process.group in workers
-            return is_of_worker or reach.covers(may_train=may_train(process.pid, process.group))
+            may_train = process.pid in trainers if process.pid in living else process.group in groups
+            if not (may_train or process.pid in workers or process.group in workers):
+                return False
+            if process.pid not in told and not guard.is_cleaner(process.pid):
+                told.add(process.pid)
+                _tell_of_signal(process, SIGKILL)
+            return True
 
         if survivors := self._family.kill(workers, is_meant):
             self._survivors = survivors
@@ -267,11 +289,16 @@ class WorkerProcesses:
         self._hooks.close()
         orphans.stop_adopting(self._token)
         if orphans.has_ended_child():
-            self._reap_orphans()
+            self._reap_orphans_of_all_rounds()
+        self._guard.earlier_families.append(self._family)
 
-    def _reap_orphans(self) -> list[guard.Process]:
-        """Reap the adopted processes of this round that have ended, and return the living members."""
-        members = self._family.list_members(set(self._pids.values()))
+    def _reap_orphans_of_all_rounds(self) -> None:
+        self._guard.earlier_families = list(filter(self._reap_orphans, self._guard.earlier_families))
+        self._reap_orphans(self._family)
+
+    def _reap_orphans(self, family: ProcessFamily) -> list[guard.Process]:
+        """Reap the adopted processes of a round that have ended, and return its living members."""
+        members = family.list_members(set(self._pids.values()) if family is self._family else ())
         for process in members:
             if not process.is_alive and process.pid not in self._all_pids.values():
                 with suppress(ChildProcessError):

@@ -6,6 +6,7 @@ import os
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from rallypoint.impl.agent.workers.guard import list_processes, read_process
 from rallypoint.model.agent.workers.saves import WrittenFile
@@ -14,6 +15,12 @@ from rallypoint.model.agent.workers.status import Sample, Usage, WorkerStatus
 STANDARD_OUTPUTS = ("1", "2")
 KERNEL_FOLDERS = ("/dev/", "/proc/", "/sys/")
 FORK_SERVER_COMMAND = b".forkserver import main;"
+
+
+class Connection(NamedTuple):
+    remote_port: int
+    unsent_bytes: int
+    """No counter of a process includes what it sends over TCP."""
 
 
 def catches(pid: int, number: int) -> bool:
@@ -72,14 +79,14 @@ def list_written_files(pid: int) -> Iterator[WrittenFile]:
                 yield WrittenFile(path, position, bool(flags & os.O_APPEND), stored_bytes)
 
 
-def read_unsent_bytes(pids: Collection[int]) -> dict[int, int]:
-    """Return what each process has queued on its TCP connections. No counter of a process includes what it sends."""
-    queues = {}
+def read_connections(pids: Collection[int]) -> dict[int, list[Connection]]:
+    connections = {}
     for table in ("tcp", "tcp6") if pids else ():
         with suppress(OSError):
             for row in map(str.split, Path(f"/proc/self/net/{table}").read_text().splitlines()[1:]):
-                queues[f"socket:[{row[9]}]"] = int(row[4].partition(":")[0], 16)
-    return {pid: sum(queues.get(each, 0) for each in _read_descriptors(pid).values()) for pid in pids}
+                port, queue = row[2].partition(":")[2], row[4].partition(":")[0]
+                connections[f"socket:[{row[9]}]"] = Connection(int(port, 16), int(queue, 16))
+    return {pid: [connections[it] for it in _read_descriptors(pid).values() if it in connections] for pid in pids}
 
 
 def _read_descriptors(pid: int) -> dict[str, str]:

@@ -227,7 +227,7 @@ class LocalWorkers:
             self._log_failures()
         self.processes.wait(0)
         if stop.is_final:
-            self.processes.kill(stop.reach)
+            self.processes.kill(ends_trainers=stop.ends_trainers)
             self.processes.release()
         if self.kept:
             tell(f"keeping {self._name_ranks(self.kept)} for the next round")
@@ -340,7 +340,7 @@ class LocalWorkers:
             case KillAll():
                 tell(f"the workers have not ended within --shutdown-timeout={stop.timeout_s:g}", logging.WARNING)
                 self._signalled |= self.processes.running
-                self.processes.kill(stop.reach)
+                self.processes.kill(ends_trainers=stop.ends_trainers)
             case TellOfWait(cleaning_up, running, writing):
                 awaited = "the processes that the workers have left behind"
                 if cleaning_up:

@@ -4,12 +4,15 @@ A worker's signal goes to its process group, except for the data loaders and the
 that PyTorch's agent would not make, the forks that catch the signal are spared, too. They may have inherited the
 script's handler, and would then save a stale model. A job that a worker submits to a batch system is not a descendant.
 
+PyTorch's agent leaves every descendant that outlives its worker. Ours ends those that may train beside the next round,
+which ``find_trainers`` names. Any other one may be an upload, and stays.
+
 The ``/proc`` of gVisor does not tell a fork from another program, so no fork is spared there.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from rallypoint.model.agent.workers.status import Usage
@@ -17,6 +20,8 @@ from rallypoint.model.agent.workers.stopping import SIGKILL, Leftover
 
 UNIT_OF_WORK = Usage(cpu_s=0.2, read_bytes=1 << 20, written_bytes=1 << 11)
 """A leftover is idle while it uses less than this in ``leftover_idle_s``. One that logs a line each second is idle."""
+SHELLS = (b"sh", b"ash", b"bash", b"dash", b"zsh")
+PYTHON_PREFIXES = (b"python", b"pt_")  # Some versions of PyTorch rename their processes.
 
 
 class Process(NamedTuple):
@@ -29,6 +34,9 @@ class Process(NamedTuple):
     """Whether it only waits to remove the shared memory of the others, as Python's resource tracker does."""
     descends_from_fork_server: bool = False
     """Whether it runs the program of the fork server of ``multiprocessing``. This is looked up only for loaders."""
+    name: bytes = b""
+    uses_store: bool = False
+    """Whether it is connected to the store of the round's workers. This is looked up only for leftovers."""
 
 
 class Delivery(NamedTuple):
@@ -49,7 +57,9 @@ class SignalHistory(NamedTuple):
     groups: frozenset[int] = frozenset()
     """The process groups whose worker has had a signal."""
     earlier: frozenset[int] = frozenset()
-    """The members of these groups at their first signal."""
+    """The members of these groups at their first signal, and the wrappers that were seen above a trainer."""
+    trainers: frozenset[int] = frozenset()
+    """What ``find_trainers`` has last found."""
 
 
 def signal_group(
@@ -94,18 +104,32 @@ def note_leftovers(history: SignalHistory, living: Sequence[Process]) -> SignalH
     return history._replace(signalled=frozenset(signalled), known=history.known | {process.pid for process in living})
 
 
-def find_left_by_handlers(history: SignalHistory, living: Sequence[Process], scripts: Collection[int]) -> set[int]:
-    """Return the processes that were started after their group's signal, and are neither scripts nor below a trainer.
+def find_trainers(
+    history: SignalHistory, living: Sequence[Process], scripts: Collection[int], exit_codes: Mapping[int, int | None]
+) -> SignalHistory:
+    """Note in the history which descendants may train. ``exit_codes`` has the workers, by their process groups.
 
-    A handler has started them, for example to upload the last checkpoint.
+    * A script, a program that is connected to the workers' store, and the wrappers above these.
+    * A process that has outlived the signal to its worker's group. What a handler starts later has not.
+    * In a group that has had no signal: a copy of the worker, and any Python program if the worker was killed, because
+      that worker may have been its wrapper.
+    * The children that all these have in their own groups, such as a trainer that a wrapper has started again.
     """
-    members = {process.pid: process for process in living if process.group in history.groups}
-
-    def is_left(pid: int) -> bool:
-        is_new = pid not in history.earlier and pid not in scripts
-        return pid not in members or (is_new and is_left(members[pid].parent))
-
-    return set(filter(is_left, members))
+    living = [process for process in living if not process.is_cleaner]
+    members = {process.pid: process for process in living}
+    wrapped = [it.pid for it in living if it.pid in scripts or (it.uses_store and not it.is_fork)]
+    for pid in wrapped:
+        wrapped += {members[pid].parent} & members.keys()
+    earlier = history.earlier.union(wrapped)
+    found = list(earlier & members.keys())
+    for process in living:
+        if process.group in exit_codes and process.group not in history.groups:
+            was_wrapped = (exit_codes[process.group] or 0) < 0 and process.name.startswith(PYTHON_PREFIXES)
+            if was_wrapped or (process.is_fork and process.name not in SHELLS):
+                found.append(process.pid)
+    for pid in found:
+        found += {it.pid for it in living if it.parent == pid and it.group == members[pid].group}.difference(found)
+    return history._replace(earlier=earlier, trainers=frozenset(found))
 
 
 def describe_leftover(history: SignalHistory, process: Process, usage: Usage, *, catches_sigterm: bool) -> Leftover:
@@ -117,4 +141,5 @@ def describe_leftover(history: SignalHistory, process: Process, usage: Usage, *,
         was_signalled=process.pid in history.signalled,
         work=sum(used / unit for used, unit in zip(usage, UNIT_OF_WORK, strict=True)),
         may_run_inherited_handler=process.is_fork and catches_sigterm and not process.only_loads_data,
+        may_train=process.pid in history.trainers,
     )

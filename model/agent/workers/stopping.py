@@ -3,8 +3,8 @@
 First the workers get their signal. One that is *cleaning up* after an exception, or that is writing when another has
 failed, gets it late, so that it can finish.
 When all have ended, their *leftovers* remain: the descendants that are still alive. These get no signal while any
-works, because they may be writing a checkpoint or freeing shared memory. The stop then ends those within its ``Reach``,
-and leaves the others running. At the timeout, all within its reach are killed.
+works, because they may be writing a checkpoint or freeing shared memory. Unless the job is over, the stop then ends
+those that may train (see ``descendants.py``), and kills them at the timeout. It leaves all others running.
 
 No worker is killed before the timeout, except on a Ctrl-C that comes after the log has offered that. An idle fork that
 catches SIGTERM is killed in place of that signal, so that it runs no handler which it has inherited.
@@ -24,7 +24,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from enum import Enum
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -42,21 +41,6 @@ PyTorch's agent would have run that handler at once, so the rest of the timeout 
 STOP_POLL_INTERVAL_S = 0.05
 UPLOAD_BYTES = 1 << 13  # A leftover works while its TCP queues change by this much. A tracker's requests are smaller.
 SILENCE_IS_KNOWN_S = 2 * Limits.stall_s  # A hook's silence counts from the stop's first question, which may come late.
-
-
-class Reach(Enum):
-    """Which processes a stop ends. Beyond what PyTorch's agent ends, it only keeps two rounds apart."""
-
-    WORKERS = "the job is over"
-    """Only the workers end, and the process group of one that has to be killed."""
-    TRAINING = "this node exits on a command, or a round may follow elsewhere"
-    """The scripts and the processes in the workers' groups end, because they may be training, but not what a signal
-    handler has left behind."""
-    EVERYTHING = "a round follows on this node"
-
-    def covers(self, *, may_train: bool) -> bool:
-        """Return whether such a leftover has to end."""
-        return self is Reach.EVERYTHING or (self is Reach.TRAINING and may_train)
 
 
 class Stop(NamedTuple):
@@ -90,10 +74,9 @@ class Stop(NamedTuple):
         return self.is_forwarded or (self.has_lost_store and has_running_workers)
 
     @property
-    def reach(self) -> Reach:
-        if not self.is_final:
-            return Reach.EVERYTHING
-        return Reach.WORKERS if self.is_job_over else Reach.TRAINING
+    def ends_trainers(self) -> bool:
+        """Whether the leftovers that may train have to end, although PyTorch's agent would leave them."""
+        return not (self.is_final and self.is_job_over)
 
     @property
     def awaits_writers(self) -> bool:
@@ -138,7 +121,6 @@ class Leftover(NamedTuple):
     unsent_bytes: int = 0
     """What waits on its connections. This keeps changing during an upload, but not once the peer is lost."""
     may_train: bool = False
-    """Whether it is a script, or is in a worker's process group and was not left there by a signal handler."""
 
     def has_worked_since(self, earlier: Leftover | None) -> bool:
         work, unsent_bytes = (earlier.work, earlier.unsent_bytes) if earlier else (0.0, 0)
@@ -263,7 +245,7 @@ def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
         elif state.has_told and stop.can_be_forced:  # An early one may be the same Ctrl-C, passed on by a wrapper.
             actions.append(SignalWorkers(running, SIGKILL))
             state = state._replace(signalled=state.signalled | running, is_forced=True)
-    must_end = bool(running) or any(stop.reach.covers(may_train=it.may_train) for it in survey.leftovers)
+    must_end = bool(running) or (stop.ends_trainers and any(it.may_train for it in survey.leftovers))
     if now >= deadline:
         return StopStep(state, (*actions, KillAll()) if must_end else tuple(actions))
     state, chosen, are_idle = _choose_leftovers(state, survey, now, is_late)
@@ -324,19 +306,19 @@ def _choose_leftovers(
 ) -> tuple[StopState, list[Leftover], bool]:
     """Return the new state, the descendants to signal now, and whether all descendants are idle.
 
-    The processes of a ``DataLoader`` get SIGTERM as soon as the workers have ended. The others within the stop's reach
+    The processes of a ``DataLoader`` get SIGTERM as soon as the workers have ended. Those that have to end
     get it when none has saved, uploaded or computed for ``Limits.leftover_idle_s``, or after ``CLEAN_UP_SHARE`` of the
     timeout.
 
     A shell around a script dies of the signal at once, and the script then counts as the worker.
     """
-    leftovers, reach = survey.leftovers, state.stop.reach
+    leftovers = survey.leftovers
     if survey.workers or (not is_late and any(it.is_script and it.was_signalled for it in leftovers)):
         return state, [], False
     has_worked = any(it.has_worked_since(state.idle_leftovers.get(it.pid)) for it in leftovers)
     idle_since = now if state.idle_since is None or has_worked else state.idle_since
     are_idle = now - idle_since >= Limits.leftover_idle_s and not survey.has_files
-    candidates = [it for it in leftovers if it.only_loads_data or reach.covers(may_train=it.may_train)]
+    candidates = [it for it in leftovers if it.only_loads_data or (it.may_train and state.stop.ends_trainers)]
     candidates = [it for it in candidates if not it.was_signalled]
     if is_late:
         chosen = [leftover for leftover in candidates if not leftover.may_run_inherited_handler]

@@ -201,7 +201,10 @@ def current_agent() -> Agent:
 
 
 class Leftover(Child):
-    """The child that a worker leaves behind. It has left the worker's session, and ends on any signal."""
+    """The child that a worker leaves behind. It has left the worker's session, and ends on any signal.
+
+    It is connected to the workers' store, so the agent has to assume that it trains.
+    """
 
     def __init__(self, worker: WorkerProcess, activity: Activity) -> None:
         super().__init__(worker.agent, worker.environment)

@@ -121,13 +121,15 @@ def test_a_stop_waits_for_an_upload_from_memory_through_a_slow_connection():
 
 @pytest.mark.parametrize("limit", [resource.RLIM_INFINITY, 1024])
 @isolated(120)
-def test_a_restart_ends_a_daemon_of_the_worker_and_a_submitted_job_with_its_marks_goes_on(limit):
+def test_a_restart_ends_a_detached_trainer_and_leaves_uploads_and_a_submitted_job(limit):
     script = """
-        import subprocess
+        import socket, subprocess
         if ROUND > 1:
-            sys.exit()
-        daemon = subprocess.Popen(["/bin/sleep", "100"], env={}, start_new_session=True)
-        say("started", daemon=daemon.pid, environment=dict(os.environ))
+            say("restarted"), wait_for("finish"), sys.exit()
+        store = socket.create_connection((os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"]))
+        trainer = subprocess.Popen(["/bin/sleep", "100"], stdin=store, env={}, start_new_session=True)
+        uploads = [subprocess.Popen(["/bin/sleep", "100"], start_new_session=it).pid for it in (False, True)]
+        say("started", trainer=trainer.pid, uploads=uploads, environment=dict(os.environ))
         wait_for("fail")
         sys.exit(1)
     """
@@ -138,10 +140,16 @@ def test_a_restart_ends_a_daemon_of_the_worker_and_a_submitted_job_with_its_mark
     with subprocess.Popen(["sleep", "100"], env=worker["environment"]) as submitted:
         resource.prlimit(submitted.pid, RLIMIT_LOCKS, resource.prlimit(worker["pid"], RLIMIT_LOCKS))
         job.touch("fail")
-        job.ends(A=0)
-        alive = is_alive(worker["daemon"]), is_alive(submitted.pid)
+        job.hears("restarted")
+        alive = list(map(is_alive, (worker["trainer"], *worker["uploads"], submitted.pid)))
         submitted.kill()
-    assert alive == (False, True)
+    assert alive == [False, True, True, True]
+    assert f"process {worker['trainer']} " in job.log("A")
+    for pid in worker["uploads"]:  # Their agent reaps them, although their round is over.
+        os.kill(pid, signal.SIGKILL)
+    job.until(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in worker["uploads"]))
+    job.touch("finish")
+    job.ends(A=0)
 
 
 @isolated(120)

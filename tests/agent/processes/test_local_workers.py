@@ -73,7 +73,7 @@ class _Node:
     def send_signal(self, local_rank: int, number: int, *, spares_children: bool, spares_forks: bool) -> None:
         self.sent.append((local_rank, number, spares_children))
 
-    def kill(self, reach: object) -> None:
+    def kill(self, *, ends_trainers=True) -> None:
         self.exit_codes |= dict.fromkeys(self.running, -9)
 
     def catches(self, local_rank: int, number: int) -> bool:

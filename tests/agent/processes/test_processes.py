@@ -57,7 +57,6 @@ def is_alive(pid):
 @pytest.mark.parametrize(
     "event",
     [
-        "processes.close()",
         "os.kill(os.getpid(), signal.SIGKILL)",
         "processes.kill_at(time.monotonic() + 0.2); os.kill(os.getpid(), signal.SIGSTOP)",
         f"processes.kill_at(time.monotonic() + 5); {KILL_GUARD}; processes.wait(3); "
@@ -66,7 +65,6 @@ def is_alive(pid):
         "processes.kill_at(time.monotonic() + 0.3); processes.begin_stop(3600); os.kill(os.getpid(), signal.SIGKILL)",
     ],
     ids=[
-        "the round ends",
         "the agent dies",
         "the agent is paused",
         "the guard is replaced",
@@ -74,7 +72,7 @@ def is_alive(pid):
         "the lifetime ends in a dead agent's stop",
     ],
 )
-def test_no_process_of_a_round_outlives_it(event):
+def test_the_guard_leaves_no_process_of_a_round(event):
     bystander = subprocess.Popen(["sleep", "60"])
     agent = subprocess.Popen([sys.executable, "-c", AGENT], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     try:

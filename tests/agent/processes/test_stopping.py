@@ -205,10 +205,11 @@ def test_a_signal_that_logging_swallows_is_not_lost(line):
 
 
 @isolated(120)
-def test_the_child_of_a_killed_worker_is_gone_before_the_next_round_and_that_of_a_successful_one_stays():
+def test_the_python_child_of_a_killed_worker_ends_before_the_next_round_and_that_of_a_successful_one_stays():
+    """The killed worker may have been the wrapper of a trainer."""
     script = """
         import subprocess
-        child = subprocess.Popen(["sleep", "100"], env={}, start_new_session=True)
+        child = subprocess.Popen([sys.executable, "-S", "-c", "import time; time.sleep(100)"])
         say("started", child=child.pid)
         wait_for("finish")
     """

@@ -78,7 +78,7 @@ def test_without_a_hook_the_whole_group_gets_the_signal(number):
         signalled = {it.pid: it.was_signalled for it in processes.list_leftovers() if it.pid not in (worker, loader)}
         assert signalled == {heir: True, saver: True, program: False}
         processes.kill()
-        assert not any(map(is_alive, (worker, heir, saver, loader, program)))
+        assert list(filter(is_alive, (worker, heir, saver, loader, program))) == [program]
 
 
 @pytest.mark.ci

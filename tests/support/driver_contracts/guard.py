@@ -123,7 +123,8 @@ def the_processes_of_a_round_end_with_it_and_no_others(situation: tuple[Ending, 
     ours.send("go")
     ours.recv()
     if ending is Ending.CLOSED:
-        assert not any(map(is_alive, family))
+        assert list(filter(is_alive, family)) == family[3:]  # Those with a session of their own may be uploads.
+        others, family = others + family[3:], family[:3]
     elif ending in (Ending.PAUSED, Ending.BOTH_KILLED):
         os.kill(agent, signal.SIGSTOP)
         os.waitpid(agent, os.WUNTRACED)

@@ -23,7 +23,6 @@ from driver_contracts.scripts import WRAPPER, Script
 from rallypoint.impl.agent.workers import guard, procfs
 from rallypoint.impl.agent.workers.fencing import Guard
 from rallypoint.impl.agent.workers.processes import WorkerProcesses
-from rallypoint.model.agent.workers.stopping import Reach
 
 FORKS = """
 import _signal as signal
@@ -130,7 +129,7 @@ def a_fork_gets_its_workers_signal_unless_it_is_spared(number: int, is_wrapped: 
         assert sorted(read_file("handled").splitlines()) == sorted(handled)
         processes.signal_spared_forks(number)
         await_that(lambda: everyone <= set(read_file("handled").splitlines()))
-        processes.kill(Reach.TRAINING)
+        processes.kill()
         assert [pid for pid in (worker, heir, saver, loader, program) if is_alive(pid)] == [program]
         assert sorted(read_file("handled").splitlines()) == sorted(everyone)
 

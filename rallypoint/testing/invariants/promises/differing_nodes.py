@@ -135,6 +135,6 @@ def children(history: History) -> list[Activity]:
 
 @NODE_POLICIES.add("NoChildOutlivesRound", children, when=simulated_to_its_end)
 def no_child_outlives_its_round(history: History, child: Activity) -> Iterator[str]:
-    """Children end before their node's next workers start."""
+    """Children that may train end before their node's next workers start."""
     if any(child.began_at < worker.started_at < child.ends_at for worker in history.workers_of(child.worker.node)):
         yield f"a child of rank {child.worker.rank} on {child.worker.node} runs beside the next round"
