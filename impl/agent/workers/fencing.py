@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import cache
 from typing import IO
 
-from rallypoint.impl.agent.workers import guard
+from rallypoint.impl.agent.workers import guard, procfs
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.options import NO_ID, is_drawn_id
 from rallypoint.model.agent.job.fencing import limit_orphaned_stop
@@ -155,8 +155,10 @@ class Guard:
 
 
 def _describe_owner(agent_pid: int | str, run_id: str) -> str:
-    """A job without an id gets a new one at each start, so its command line tells it from other jobs."""
-    job = " ".join(sys.argv) if run_id == NO_ID or is_drawn_id(run_id) else run_id
+    """A job without an id gets a new one at each start, so its folder and command line tell it from other jobs."""
+    job = (
+        " ".join([os.path.realpath("/proc/self/cwd"), *sys.argv]) if run_id == NO_ID or is_drawn_id(run_id) else run_id
+    )
     return f"{agent_pid} {hashlib.sha256(job.encode(errors='replace')).hexdigest()}"
 
 
@@ -173,6 +175,11 @@ def _list_orphaned_guards(run_id: str) -> list[int]:
     owners = {it: guard.read_variable(it.pid, guard.OWNER_VARIABLE) for it in likely}
     ours = {it: owner for it, owner in owners.items() if owner == _describe_owner(owner.partition(" ")[0], run_id)}
     return [it.pid for it, owner in ours.items() if owner != _describe_owner(_read_own_pid(it.parent), run_id)]
+
+
+def list_orphaned_workers(run_id: str) -> list[int]:
+    """Return the workers on this machine that this job's dead agents have left running."""
+    return [pid for each in _list_orphaned_guards(run_id) for pid in procfs.list_held_processes(each)]
 
 
 def await_orphaned_guards(run_id: str, timeout_s: float) -> list[int]:

@@ -11,6 +11,9 @@ ended, and waits if that guard answers. A silent machine therefore delays a roun
 A coordinator does not wait if it cannot reach the guard, or has lost the store's data.
 The old workers then count as those of a paused agent (see ``model/agent/job/fencing.py``).
 
+Workers that may outlive their agent are left running. The guard then stays for as long as they do, and holds a pidfd
+of each, by which the next launch finds and stops them (see ``relaunch.py``).
+
 The agent runs this file as a script, with ``python -I -S``, so it may import the standard library only.
 
 Arguments: AGENT-PID LISTENER WORD. LISTENER is the descriptor of the agent's liveness socket, or -1. When the agent has
@@ -20,7 +23,7 @@ Standard input, one line each: ``round TOKEN`` begins a round, and ``round 0`` e
 workers that run. ``deadline SECONDS`` sets the time, on the clock of ``now``, at which the processes are killed; it may
 be ``inf``. The input ends when the agent dies. Two orders take effect only then: ``stop SECONDS`` leaves the
 processes until that time to end by themselves, and ``signal NUMBER PID...`` names the workers that still lack that
-stop's signal. It goes to their process groups.
+stop's signal. It goes to their process groups. ``leave PID...`` names the workers and scripts that outlive the agent.
 Standard output: a line with the round's token, before its processes are killed because of the deadline.
 
 A *cleaner*, such as Python's resource tracker, removes the shared memory of other processes once they have ended, and
@@ -93,6 +96,8 @@ class ProcessFamily:
     def __init__(self, token: int, agent_pid: int) -> None:
         self.kept: set[int] = set()
         """The workers that have parked. Neither they nor their sessions and descendants count as members."""
+        self.sessions: set[int] = set()
+        """Their processes are members although they are not below the agent, because another one has started them."""
         self._token = token
         self._agent_pid = agent_pid
         self._hard_limit = resource.getrlimit(RLIMIT_LOCKS)[1]
@@ -106,8 +111,9 @@ class ProcessFamily:
         children: dict[int, list[Process]] = {}
         for process in list_processes():
             children.setdefault(process.parent, []).append(process)
+        leaders = {*workers, *self.sessions}
         pending = [
-            (it, True) for some in children.values() for it in some if it.pid in workers or it.session in workers
+            (it, True) for some in children.values() for it in some if it.pid in workers or it.session in leaders
         ]
         pending += [(orphan, True) for orphan in self._find_orphans_of_agent(children)]
         pending += [(child, False) for child in children.get(self._agent_pid, ())]
@@ -307,12 +313,24 @@ def _finish_stop(
     return connections
 
 
+def hold_processes(pids: Iterable[int], held: Iterable[int]) -> list[int]:
+    """Return a pidfd for each of these processes, in place of those that were ``held``. This needs Linux 5.3."""
+    descriptors = []
+    for pid in pids:
+        with suppress(AttributeError, OSError):
+            descriptors.append(os.pidfd_open(pid))
+    for descriptor in held:
+        os.close(descriptor)
+    return descriptors
+
+
 def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
     for name in "SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2":
         signal.signal(signal.Signals[name], signal.SIG_IGN)
     token = 0
     workers: list[int] = []
     owed_signal: list[int] = []
+    held: list[int] = []
     deadline, stop_deadline, has_expired, unread = math.inf, -math.inf, False, b""
     while os.getppid() == agent_pid or select.select([0], [], [], 0)[0]:  # A dead agent may have left orders.
         wait_s = CHECK_INTERVAL_S if has_expired or not token else min(CHECK_INTERVAL_S, max(0.0, deadline - now()))
@@ -323,9 +341,11 @@ def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
             for command, *values in map(bytes.split, lines):
                 if command == b"round":
                     token, workers, deadline, has_expired = int(values[0]), [], math.inf, False
-                    stop_deadline, owed_signal = -math.inf, []
+                    stop_deadline, owed_signal, held = -math.inf, [], hold_processes((), held)
                 elif command == b"workers":
                     workers = [int(value) for value in values]
+                elif command == b"leave":
+                    held = hold_processes(map(int, values), held)
                 elif command == b"stop":
                     [stop_deadline] = map(float, values)
                 elif command == b"signal":
@@ -355,6 +375,8 @@ def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
             tell_watchers(listener, word)
     if token:  # When the guard exits, the kernel kills what is left of the workers' process groups.
         ProcessFamily(token, agent_pid).await_cleaners(workers)
+    for descriptor in held:
+        select.select([descriptor], [], [])
 
 
 if __name__ == "__main__":

@@ -30,7 +30,7 @@ class Processes(Protocol):
         """Have the guard kill the workers at this monotonic time, or never. It is too late once it has done so."""
 
     def dismiss_guard(self) -> None:
-        """From now on, neither the agent's death nor the end of their lifetime kills the processes."""
+        """From now on, neither the agent's death nor the end of their lifetime kills the processes. A relaunch does."""
 
     def begin_stop(self, timeout_s: float, number: int = 0) -> None:
         """Leave the processes this time even if the agent dies. Those that lack the signal then get it at once."""

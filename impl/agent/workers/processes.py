@@ -85,6 +85,8 @@ class WorkerProcesses:
         self._owed_signal = 0
         self._signalled: set[int] = set()
         self._is_released = False
+        self._unguarded: set[int] | None = None
+        """The workers and scripts that the guard leaves to the next launch, once it is dismissed."""
         self._family = ProcessFamily(self._token, os.getpid())
         self._guard = round_guard
         self._guard.tell("round", self._token)
@@ -108,6 +110,22 @@ class WorkerProcesses:
         self._guard.tell("round", 0)
         while self._kernel_kills:
             self._kernel_kills.pop().cancel()
+        self._unguarded = set()
+        self._tell_of_unguarded()
+
+    def _tell_of_unguarded(self) -> None:
+        if self._unguarded is not None and not self._is_released:
+            pids = {*self._pids.values(), *filter(None, map(self._hooks.pid_of, self._all_pids))}
+            if pids != self._unguarded:
+                self._unguarded = pids
+                self._guard.tell("leave", *pids)
+
+    def take_over(self, pids: Collection[int]) -> None:
+        """Watch a dead agent's workers, which only a stop will end. A script gets its signal with its wrapper."""
+        found = filter(None, map(guard.read_process, pids))
+        self._family.sessions.update(pids)
+        self.watch(dict(enumerate(it.pid for it in found if it.group == it.pid or it.group not in pids)), {})
+        self.release()
 
     def begin_stop(self, timeout_s: float, number: int = 0) -> None:
         self._owed_signal = number
@@ -150,6 +168,7 @@ class WorkerProcesses:
             except ChildProcessError:  # It was reaped already, or it is the child of a fork server.
                 if self._descriptors.get(local_rank) in ready or not os.path.exists(f"/proc/{pid}"):
                     self._note_exit(local_rank, None)
+        self._tell_of_unguarded()
         if self._pids and time.monotonic() > self._reaped_at + LISTING_INTERVAL_S and orphans.has_ended_child():
             self._reaped_at = time.monotonic()
             self._reap_orphans_of_all_rounds()

@@ -89,6 +89,12 @@ def read_connections(pids: Collection[int]) -> dict[int, list[Connection]]:
     return {pid: [connections[it] for it in _read_descriptors(pid).values() if it in connections] for pid in pids}
 
 
+def list_held_processes(pid: int) -> list[int]:
+    """Return the living processes of which this one has a pidfd, by their ids in the caller's namespace."""
+    held = (int(_read_fields(pid, f"fdinfo/{name}").get(b"Pid", 0)) for name in _read_descriptors(pid))
+    return sorted({each for each in held if each > 0})
+
+
 def _read_descriptors(pid: int) -> dict[str, str]:
     paths = {}
     with suppress(OSError):

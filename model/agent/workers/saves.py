@@ -124,6 +124,11 @@ def follow_save(seen_at: float, statuses: Iterable[WorkerStatus], watch: FileWat
     return seen_at, watch.looked_at < seen_at + Limits.save_watch_s
 
 
+def must_await_save(is_saving: bool, waited_s: float, limit_s: float) -> bool:
+    """Return whether a new launch still leaves a dead agent's workers alone. They may be between two files."""
+    return waited_s < Limits.save_watch_s or (is_saving and waited_s < limit_s)
+
+
 class Writer(NamedTuple):
     """What a stop remembers of a worker that may be writing."""
 

@@ -220,6 +220,11 @@ def plan_stop(
     )
 
 
+def plan_stop_of_orphans(timeout_s: float) -> Stop:
+    """Plan how a new launch stops a dead agent's workers. As on an operator's command, there is no hurry."""
+    return Stop(SIGTERM, timeout_s, is_final=True, is_commanded=True, spares_forks=True)
+
+
 def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
     stop, deadline = state.stop, state.began_at + state.stop.timeout_s
     running = frozenset(worker.local_rank for worker in survey.workers)

@@ -14,6 +14,7 @@ from torch.distributed.elastic.multiprocessing.api import MultiprocessContext
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
+from rallypoint.impl.agent.workers import guard, procfs
 from rallypoint.testing.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import isolated
@@ -122,6 +123,35 @@ def test_only_a_worker_that_nobody_can_replace_outlives_its_agent(is_alone):
     job.touch("go")
     assert wait_until(lambda: not is_alive(worker["pid"]), 60)
     assert bool(job.said("saved")) == is_alone
+
+
+@isolated(120)
+def test_a_relaunch_lets_a_dead_agents_worker_save_and_then_stops_it():
+    script = """
+        if os.path.exists("model"):
+            say("relaunched", size=os.path.getsize("model"), is_alone=os.path.exists("stopped")), sys.exit()
+        signal.signal(signal.SIGTERM, lambda *_: (time.sleep(0.5), open("stopped", "w"), os._exit(1)))
+        with open("model", "wb", buffering=0) as file:
+            say("saving"), wait_for("go")
+            for _ in range(20):
+                file.write(b"x"), time.sleep(0.1)
+        time.sleep(999)
+    """
+    job = ScriptJob(C10D, "1").runs(script, "")
+    job.command = ["sh", "-c", f"{sys.executable} train.py; exit $?"]
+    job.start("A", "--rdzv-id=none")
+    job.hears("saving")
+    job.until(lambda: any(map(procfs.list_held_processes, filter(is_guard, job.descendants("A")))))
+    job.kill_agent("A")
+    job.start("A2", "--rdzv-id=none")
+    job.says("A2", "of a dead agent")
+    job.touch("go")
+    job.ends(A2=0)
+    assert job.said("relaunched", size=20, is_alone=True)
+
+
+def is_guard(pid):
+    return bool(guard.read_variable(pid, guard.OWNER_VARIABLE))
 
 
 @needs_option("--signals-to-handle")
