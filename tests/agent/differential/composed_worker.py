@@ -24,9 +24,9 @@ COLLECTIVES = 20
 GIVE_UP_S = 30  # PyTorch's agent does not kill a script that outlives its shell.
 
 
-def note(fact):
+def note(fact, pid=None):
     with open("facts", "a") as file:
-        file.write(f"{os.getpid()} {fact}\n")
+        file.write(f"{pid or os.getpid()} {fact}\n")
 
 
 def write_slowly(path):
