@@ -84,7 +84,7 @@ class WorkerProcesses:
         self._kernel_kills: list[KillOnAgentDeath] = []
         self._owed_signal = 0
         self._signalled: set[int] = set()
-        self._is_released = False
+        self._is_released = self._has_left_processes = False
         self._unguarded: set[int] | None = None
         """The workers and scripts that the guard leaves to the next launch, once it is dismissed."""
         self._family = ProcessFamily(self._token, os.getpid())
@@ -241,6 +241,7 @@ class WorkerProcesses:
         living = {it.pid: _describe(it) for it in self._family.list_members(workers) if it.is_alive}
         self._find_trainers(list(living.values()))
         trainers = self._history.trainers if ends_trainers else frozenset()
+        self._has_left_processes = bool(living.keys() - trainers)
         groups, told = {living[pid].group for pid in trainers}, set(workers)
 
         def is_meant(process: guard.Process) -> bool:
@@ -309,7 +310,8 @@ class WorkerProcesses:
         orphans.stop_adopting(self._token)
         if orphans.has_ended_child():
             self._reap_orphans_of_all_rounds()
-        self._guard.earlier_families.append(self._family)
+        if self._has_left_processes:
+            self._guard.earlier_families.append(self._family)
 
     def _reap_orphans_of_all_rounds(self) -> None:
         self._guard.earlier_families = list(filter(self._reap_orphans, self._guard.earlier_families))
