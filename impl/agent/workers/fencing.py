@@ -48,7 +48,7 @@ class Guard:
         self.earlier_families: list[guard.ProcessFamily] = []
         """The past rounds that may have left a process, which the agent has to reap."""
         self._listener = listener
-        self._owner = _describe_owner(os.getpid(), run_id)
+        self._owner = " ".join([str(os.getpid()), *_identify_launch(run_id)])
         self._deadline = math.inf
         self._word = word
         self._orders: dict[str, bytes] = {}
@@ -154,12 +154,14 @@ class Guard:
         return process
 
 
-def _describe_owner(agent_pid: int | str, run_id: str) -> str:
-    """A job without an id gets a new one at each start, so its folder and command line tell it from other jobs."""
-    job = (
-        " ".join([os.path.realpath("/proc/self/cwd"), *sys.argv]) if run_id == NO_ID or is_drawn_id(run_id) else run_id
-    )
-    return f"{agent_pid} {hashlib.sha256(job.encode(errors='replace')).hexdigest()}"
+def _identify_launch(run_id: str) -> list[str]:
+    """Return a digest of this job, and one of its folder and command line.
+
+    A job without an id gets a new one at each start, so only the latter tell it from other jobs.
+    """
+    line = " ".join([os.path.realpath("/proc/self/cwd"), *sys.argv])
+    job = line if run_id == NO_ID or is_drawn_id(run_id) else run_id
+    return [hashlib.sha256(each.encode(errors="replace")).hexdigest() for each in (job, line)]
 
 
 def _read_own_pid(pid: int) -> str:
@@ -170,15 +172,23 @@ def _read_own_pid(pid: int) -> str:
 
 
 def _list_orphaned_guards(run_id: str) -> list[int]:
-    """Only a likely guard's environment is read, because that waits for a lock which a hung worker may hold forever."""
-    likely = (it for it in guard.list_processes() if it.ignores_stop_signals and it.session == it.pid and it.is_alive)
-    owners = {it: guard.read_variable(it.pid, guard.OWNER_VARIABLE) for it in likely}
-    ours = {it: owner for it, owner in owners.items() if owner == _describe_owner(owner.partition(" ")[0], run_id)}
-    return [it.pid for it, owner in ours.items() if owner != _describe_owner(_read_own_pid(it.parent), run_id)]
+    """Return the guards of this job's dead agents.
+
+    Unrelated jobs may share an id, so one that leaves its workers running counts only if it has this launch's line.
+    Only a likely guard's environment is read, because that waits for a lock which a hung worker may hold forever.
+    """
+    (job, line), found = _identify_launch(run_id), []
+    for process in guard.list_processes():
+        if process.ignores_stop_signals and process.session == process.pid and process.is_alive:
+            agent, *digests = guard.read_variable(process.pid, guard.OWNER_VARIABLE).split(" ")
+            is_orphan = digests[:1] == [job] and agent != _read_own_pid(process.parent)
+            if is_orphan and (line in digests or not procfs.list_held_processes(process.pid)):
+                found.append(process.pid)
+    return found
 
 
 def list_orphaned_workers(run_id: str) -> list[int]:
-    """Return the workers on this machine that this job's dead agents have left running."""
+    """Return the workers on this machine that an earlier launch of this line has left running."""
     return [pid for each in _list_orphaned_guards(run_id) for pid in procfs.list_held_processes(each)]
 
 

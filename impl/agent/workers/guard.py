@@ -48,7 +48,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 GUARD_VARIABLE = "RALLYPOINT_GUARD"
-OWNER_VARIABLE = "RALLYPOINT_GUARD_OF"  # Only a guard has it. It names the agent's process id and job.
+OWNER_VARIABLE = "RALLYPOINT_GUARD_OF"  # Only a guard has it. It names the agent's process id, job and line.
 QUESTION, STILL_STOPPING = b"?", b"!"  # No WORD begins with the latter.
 RLIMIT_LOCKS = 10
 PF_FORKNOEXEC = 0x40

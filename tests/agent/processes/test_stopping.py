@@ -141,8 +141,7 @@ def test_a_relaunch_lets_a_dead_agents_worker_save_and_then_stops_it():
     job.command = ["sh", "-c", f"{sys.executable} train.py; exit $?"]
     job.start("A", "--rdzv-id=none")
     job.hears("saving")
-    job.until(lambda: any(map(procfs.list_held_processes, filter(is_guard, job.descendants("A")))))
-    job.kill_agent("A")
+    kill_agent_and_leave_workers(job, "A")
     job.start("A2", "--rdzv-id=none")
     job.says("A2", "of a dead agent")
     job.touch("go")
@@ -150,8 +149,29 @@ def test_a_relaunch_lets_a_dead_agents_worker_save_and_then_stops_it():
     assert job.said("relaunched", size=20, is_alone=True)
 
 
-def is_guard(pid):
-    return bool(guard.read_variable(pid, guard.OWNER_VARIABLE))
+@isolated(120)
+def test_another_job_with_the_same_id_leaves_a_dead_agents_worker_alone():
+    script = """
+        if os.environ["ROLE_NAME"] == "first":
+            say("started"), wait_for("go"), say("saved")
+    """
+    job = ScriptJob(C10D, "1").runs(script, "")
+    job.launch("A", ["--rdzv-id=1", "--role=first"], None)
+    job.hears("started")
+    kill_agent_and_leave_workers(job, "A")
+    job.launch("A2", ["--rdzv-id=1", "--role=second"], None)
+    job.ends(A2=0)
+    assert "of a dead agent" not in job.log("A2")
+    job.touch("go")
+    assert wait_until(lambda: job.said("saved"), 60)
+
+
+def kill_agent_and_leave_workers(job, node):
+    def is_guard(pid):
+        return bool(guard.read_variable(pid, guard.OWNER_VARIABLE))
+
+    job.until(lambda: any(map(procfs.list_held_processes, filter(is_guard, job.descendants(node)))))
+    job.kill_agent(node)
 
 
 @needs_option("--signals-to-handle")
