@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import math
 import os
 import re
 import shutil
@@ -54,6 +55,19 @@ def walk(checkpoint: Path) -> Iterator[Path]:
         if (path := checkpoint / name).is_dir() and not path.is_symlink():
             yield from walk(path)
         yield path
+
+
+def measure(checkpoint: Path) -> int:
+    """Return the bytes of its data, as far as they can be read."""
+    sizes = []
+    with suppress(OSError):
+        sizes += (path.lstat().st_size for path in walk(checkpoint))
+    return sum(sizes)
+
+
+def read_free_bytes(folder: Path) -> float:
+    usage = shutil.disk_usage(folder)
+    return usage.free if usage.total else math.inf  # Some buckets report no sizes.
 
 
 def is_same(file: Path, other: Path) -> bool:

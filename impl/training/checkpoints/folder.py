@@ -40,6 +40,7 @@ _REASONS = {
     Status.UNKNOWN: "nothing says that it is complete",
     Status.DAMAGED: "the marks of some ranks are missing",
     Status.UNFINISHED: "its save was cut short, or not every rank has entered it",
+    Status.FAILED: "its save has failed",
     Status.REMOVED: "the checkpoint to which its files were linked has been removed",
 }
 
@@ -143,8 +144,10 @@ def explain_choice(
     folder: Path, checkpoints: Sequence[Checkpoint], chosen: Checkpoint | None, defects: dict[int, str]
 ) -> None:
     """Warn of all that looks like a checkpoint with more progress than the chosen one."""
+    rollbacks = read_rollbacks(folder)
     for each in checkpoints:
-        is_ahead = chosen is None or (each.step > chosen.step and not each.is_torn)
+        is_given_up = any(it.covers(each) for it in rollbacks)  # To accept it would get it deleted.
+        is_ahead = chosen is None or (each.step > chosen.step and not each.is_torn and not is_given_up)
         if is_ahead and each.status in _REASONS and files.list_data(folder / each.path):
             defect = defects.get(each.step) if each.start == PUBLISHED else None
             _warn_of(folder / each.path, defect or _REASONS[each.status])
@@ -178,7 +181,8 @@ def scan(folder: Path) -> list[Checkpoint]:
         is_users_copy = not has_own_name or path.resolve() != resolved / relative  # A link leads to it.
         is_alias = start != PUBLISHED and _shares_marks(path, folder / path.name)
         repetition = parse_repetition(relative.parent.name)
-        progress = marks.read_progress(path) if status in (Status.UNFINISHED, Status.FAILED) else (False, False)
+        is_incomplete = status in (Status.UNFINISHED, Status.FAILED)
+        progress = (files.measure(path), marks.is_torn(path)) if is_incomplete else (0, False)
         found.append(Checkpoint(str(relative), step, start, status, repetition, is_users_copy, is_alias, *progress))
 
     for parent in _list_starts(folder):

@@ -57,10 +57,8 @@ def read_status(checkpoint: Path) -> Status:
     return Status.FAILED if _SOLE_FAILURE in marks or _cover_all_ranks(marks) else Status.UNFINISHED
 
 
-def read_progress(checkpoint: Path) -> tuple[bool, bool]:
-    """Return ``has_main_part`` and ``is_torn`` of a save that is not complete."""
-    is_torn = list_marks(checkpoint, "failed") or not list_marks(checkpoint, "saved")
-    return bool(list_marks(checkpoint, "saved-by-0-")), bool(is_torn)
+def is_torn(checkpoint: Path) -> bool:
+    return bool(list_marks(checkpoint, "failed")) or not list_marks(checkpoint, "saved")
 
 
 def is_marked(checkpoint: Path) -> bool:

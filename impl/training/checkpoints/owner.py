@@ -54,7 +54,7 @@ class Owner:
         except OSError as error:
             if error.errno not in files.FULL_VOLUME:
                 raise
-            for checkpoint in choice.choose_torn(scan(folder)):
+            for checkpoint in choice.choose_torn(scan(folder), read_last_number(folder) + 1, free_bytes=0):
                 with suppress(OSError):
                     _delete(folder, checkpoint)
             owner = cls(folder, _take_number(folder))

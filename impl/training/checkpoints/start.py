@@ -182,14 +182,20 @@ class Start:
             self.owner.forget_complete_saves(checkpoints)
             self._delete(repeated := choice.choose_repeated(checkpoints, self.number, None if is_saved else step))
             checkpoints = [each for each in checkpoints if each not in repeated]
+            if not is_saved and (
+                torn := choice.choose_torn(checkpoints, self.number, files.read_free_bytes(self.folder))
+            ):
+                logger.warning("%s is nearly full, so the saves that have failed there are deleted", self.folder)
+                self._delete(torn)
+                checkpoints = [each for each in checkpoints if each not in torn]
             whole, edited = cache(partial(is_whole, self.folder)), cache(partial(is_only_edited, self.folder))
             resumed = choice.choose_resumed([each for each in checkpoints if not each.is_users_copy], whole, edited)
             doomed = choice.choose_leftovers(checkpoints, self.number, resumed)
             history = choice.list_history(checkpoints, self.number)
             has_saved = any(each.start in (self.number, PUBLISHED) and each.step in self.saves for each in history)
             unfinished = (it for it in checkpoints if it.start == self.number and it.status is Status.UNFINISHED)
-            if not is_saved and not has_saved and any(each.has_main_part for each in unfinished):
-                logger.warning("no save into %s is complete. Every rank must enter new_checkpoint", self.folder)
+            if not is_saved and not has_saved and any(each.step < step and not each.is_torn for each in unfinished):
+                logger.warning("no save into %s is complete yet. Every rank must enter new_checkpoint", self.folder)
             if keep is not None and not self.owner.has_open_rollback():  # Until then, the history is the old one.
                 # The next start prefers a published save of the newest step, which may name another best one.
                 newest = {choice.choose_resumed(checkpoints, whole, edited, start) for start in (self.number, None)}

@@ -4,7 +4,7 @@ Each start of the workers has a number. The history of a training consists of it
 that a rollback has abandoned. Within the history the highest step wins, even if stale workers have saved it.
 
 A save that is not complete may hold the only copy of a model, as when only rank 0 enters it. So it stays until a
-complete checkpoint has reached its step, or until that step is saved again. A complete one stays until enough newer
+complete checkpoint has reached its step, unless failures would fill the volume. A complete one stays until enough newer
 ones are complete. A missing file is no evidence for a deletion, because a copy of the folder may have lost it.
 
 A complete checkpoint is *whole* if it still has the files that its marks list. Damage cannot be told from an edit, so
@@ -40,7 +40,7 @@ class Checkpoint:
     repetition: int = 0  # How often its start had saved this step before.
     is_users_copy: bool = False  # It is never changed. The user may remove it at any time, so it replaces nothing.
     is_alias: bool = False  # Its files are hard links to those of the published checkpoint of its step.
-    has_main_part: bool = False  # It is not complete, but rank 0 has stored its part, which may be the whole model.
+    size: int = 0  # The bytes of its data. They are counted only if it is not complete.
     is_torn: bool = False  # It is not complete, and either a rank has failed in it, or none has stored its part.
 
 
@@ -67,10 +67,12 @@ class Rollback:
         has_saved = any(each.start == self.start and each.status is Status.COMPLETE for each in checkpoints)
         return has_saved or self.phase is not Phase.PROPOSED
 
+    def covers(self, checkpoint: Checkpoint) -> bool:
+        is_earlier = self.phase is not Phase.DONE if checkpoint.start == PUBLISHED else checkpoint.start < self.start
+        return is_earlier and checkpoint.step >= self.first_step
+
     def abandons(self, checkpoint: Checkpoint) -> bool:
-        if checkpoint.status not in (Status.COMPLETE, Status.DAMAGED) or checkpoint.step < self.first_step:
-            return False
-        return self.phase is not Phase.DONE if checkpoint.start == PUBLISHED else checkpoint.start < self.start
+        return checkpoint.status in (Status.COMPLETE, Status.DAMAGED) and self.covers(checkpoint)
 
 
 def apply_rollbacks(checkpoints: Sequence[Checkpoint], rollbacks: Sequence[Rollback]) -> list[Checkpoint]:
@@ -159,19 +161,20 @@ def choose_repeated(
 ) -> list[Checkpoint]:
     """Return the incomplete saves that give way to other attempts at their step, so that failures fill no volume.
 
-    The latest attempt stays, and so does the one that got furthest. A save of ``next_step`` is about to replace both,
-    so there the furthest one stays only if it has its main part.
+    The latest attempt stays, which may be the coming one at ``next_step``. Of the earlier ones, the largest torn one
+    and the largest other one stay.
     """
     ended = sorted((it for it in checkpoints if _has_ended(it, own_start)), key=lambda it: (it.start, it.repetition))
-    latest = {each.step: each for each in ended}
-    furthest = {each.step: each for each in sorted(ended, key=lambda it: (it.has_main_part, not it.is_torn))}
-    kept = {each for each in (*latest.values(), *furthest.values()) if each.step != next_step}
-    return [each for each in ended if each not in kept and not (each.has_main_part and each is furthest[each.step])]
+    latest = {each.step: each for each in ended if each.step != next_step}
+    earlier = [each for each in reversed(ended) if each != latest.get(each.step)]
+    largest = {(each.step, each.is_torn): each for each in sorted(earlier, key=lambda it: it.size)}
+    return [each for each in earlier if each != largest[each.step, each.is_torn]]
 
 
-def choose_torn(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
-    """Return the saves that give way if the volume is too full for a start to begin, and so to repeat them."""
-    return [each for each in checkpoints if each.is_torn and not each.has_main_part and not each.is_users_copy]
+def choose_torn(checkpoints: Sequence[Checkpoint], own_start: int, free_bytes: float) -> list[Checkpoint]:
+    """Return the torn saves if one of them would not fit again, because no checkpoint could then reach its step."""
+    torn = [each for each in checkpoints if each.is_torn and _has_ended(each, own_start)]
+    return torn if any(each.size >= free_bytes for each in torn) else []
 
 
 def choose_surplus(

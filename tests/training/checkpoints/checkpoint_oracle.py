@@ -31,7 +31,6 @@ class Save:
     step: int
     best_step: int | None
     is_complete: bool = False  # All ranks have been told so.
-    has_rank_0_returned: bool = False  # Rank 0 has been told that its part is saved.
     is_given_up: bool = False  # The user has removed it, or has rolled back to before it.
 
     @property
@@ -64,8 +63,8 @@ class CheckpointOracle(RuleBasedStateMachine):
         """A complete save loses no file, unless a newer one is usable, and ``keep`` newer steps were completed.
 
         A Trainer counts its best checkpoint towards that limit. Another save of the same step may replace it.
-        Any other save loses no file, unless a complete checkpoint has reached its step, or that step was saved again.
-        If rank 0 has stored its part, another attempt at that step must still have that part.
+        Any other save loses no file, unless a complete checkpoint has reached its step, or another attempt at that
+        step still has data.
         """
         if self.is_moving():
             return
@@ -80,8 +79,7 @@ class CheckpointOracle(RuleBasedStateMachine):
             assert newer or (was_damaged and is_replaced), f"a file of step {save.step} was deleted too early"
             assert is_surplus, f"a file of step {save.step} was deleted too early"
         for save in {save for save, _ in self.known_parts - parts if not save.is_complete and not save.is_given_up}:
-            others = [each for each in self.saves if each.step == save.step and each is not save]
-            is_repeated = any((each, "part-optimizer-0") in parts or not save.has_rank_0_returned for each in others)
+            is_repeated = any(each.step == save.step and each is not save for each, _ in parts)
             is_reached = any(step >= save.step for step in completed)
             is_abandoned = save.step >= save.launch.abandoned_from
             assert is_reached or is_repeated or is_abandoned, f"no checkpoint replaces the save of step {save.step}"
@@ -91,7 +89,7 @@ class CheckpointOracle(RuleBasedStateMachine):
     def the_space_is_bounded(self):
         """Beside the limit, there is room for the best checkpoint, the one that was resumed, and a new one.
 
-        Each step that no complete checkpoint has reached may have two saves, however often it was attempted.
+        Each step that no complete checkpoint has reached may have three saves, however often it was attempted.
         """
         if "kill" in self.faults:  # Otherwise the search is for a planted fault of another kind.
             assert self.count_stored() <= self.keep + 3 + self.extra_room, "the space is not bounded"
@@ -167,8 +165,8 @@ class CheckpointOracle(RuleBasedStateMachine):
         return '"export"' in marks or any(f'"{part.stem}"' in marks for part in checkpoint.glob("part-*.gz"))
 
     def count_stored(self):
-        """Count the folders with data, except for two incomplete saves of each step that is ahead of the job."""
+        """Count the folders with data, except for three incomplete saves of each step that is ahead of the job."""
         stored = {part.parent for part in self.volume.list_parts() if "_superseded" not in part.parts}
         reached = min(self.safe_step, self.tidied_step)
         incomplete = Counter(self.user.step_of(each) for each in stored if not self.has_all_marks(each))
-        return len(stored) - sum(min(count, 2) for step, count in incomplete.items() if step > reached)
+        return len(stored) - sum(min(count, 3) for step, count in incomplete.items() if step > reached)

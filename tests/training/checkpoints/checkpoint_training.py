@@ -112,7 +112,7 @@ class TrainingMachine(CheckpointOracle):
         if is_best and launch.trainer:
             launch.best_step = launch.step
         launch.save, text = Save(launch, launch.step, launch.best_step), str(len(self.saves))
-        self.saves.append(begun := launch.save)
+        self.saves.append(launch.save)
 
         def write(rank, checkpoint):
             for name in ("model", "optimizer"):
@@ -127,7 +127,6 @@ class TrainingMachine(CheckpointOracle):
             else:
                 with launch.modules[rank].new_checkpoint(self.folder, launch.step, keep=self.keep) as checkpoint:
                     write(rank, checkpoint)
-            begun.has_rank_0_returned |= rank == 0
 
         launch.processes = [self.spawn(partial(save, rank)) for rank in range(len(launch.modules))]
 

@@ -89,6 +89,57 @@ def test_saves_that_only_rank_0_has_entered_outlast_later_launches_and_can_be_ac
     assert latest_parts(tmp_path) == ["first 30"]
 
 
+def fail_after_writing(worker, step, text):
+    with pytest.raises(ConnectionError), worker.saving(step) as checkpoint:  # noqa: PT012
+        (checkpoint / "part-0").write_text(text)
+        raise ConnectionError
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_a_whole_model_outlasts_smaller_attempts_at_its_step(has_failed, tmp_path):
+    worker = start(tmp_path, "first")[0]
+    fail_after_writing(worker, 30, "the whole model") if has_failed else worker.save(30, "the whole model")
+    for _ in range(3):
+        fail_after_writing(start(tmp_path, "later")[0], 30, "half")
+        start(tmp_path, "later")[1].save(30, "a seed")
+    start(tmp_path, "evaluation")
+    assert parts(tmp_path / "start-000001/checkpoint-30") == ["the whole model"]
+    assert len(stored(tmp_path)) <= 3
+
+
+def test_an_evaluation_deletes_neither_of_two_attempts_at_a_step(tmp_path):
+    start(tmp_path, "first")[0].save(30, "model")
+    start(tmp_path, "second")[0].save(30, "a larger shard")
+    start(tmp_path, "evaluation")
+    assert len(stored(tmp_path)) == 2
+
+
+@pytest.mark.parametrize(("free_bytes", "steps"), [(3, [10, 20, 50]), (1000, [10, 20, 30, 40, 50])])
+def test_torn_saves_give_way_only_if_they_leave_no_room_for_the_next(free_bytes, steps, tmp_path):
+    save(workers := start(tmp_path, "first"), 10)
+    workers[0].save(20)
+    for step in 30, 40:
+        fail_after_writing(workers[0], step, "half")
+    with mock.patch.object(shutil, "disk_usage", return_value=mock.Mock(total=2000, free=free_bytes)):
+        start(tmp_path, "second")[0].save(50)
+    assert sorted(map(step_of, stored(tmp_path))) == steps
+
+
+def test_no_warning_advises_to_accept_a_save_that_a_rollback_would_then_delete(tmp_path, caplog):
+    save(workers := start(tmp_path, "first"), 10)
+    workers[0].save(90)
+    roll_back(tmp_path, tmp_path / "start-000001/checkpoint-10")
+    caplog.clear()
+    start(tmp_path, "second")
+    assert "checkpoint-90" not in caplog.text
+
+
+def test_a_start_at_step_0_names_a_failed_save(tmp_path, caplog):
+    fail_after_writing(start(tmp_path, "first", size=1)[0], 10, "model")
+    assert start(tmp_path, "second", size=1)[0].resumed is None
+    assert "checkpoint-10, because its save has failed" in caplog.text
+
+
 def test_a_checkpoint_that_a_restart_would_pass_over_replaces_no_incomplete_save(tmp_path):
     save(workers := start(tmp_path, "first"), 10)
     workers[0].save(20)

@@ -93,9 +93,12 @@ def test_a_late_part_does_not_enter_the_checkpoint_of_a_later_start(size, tmp_pa
 def test_a_late_mark_does_not_complete_the_checkpoint_of_a_later_start(tmp_path):
     stale = start(tmp_path, "stale")
     save(stale, 10)
-    with pytest.raises(RuntimeError, match="deleted during its save"), stale[1].saving(20):
+    with stale[1].saving(20):
         start(tmp_path, "new")[0].save(20)
     assert latest_parts(tmp_path) == ["stale 10"] * 2
+    with pytest.raises(RuntimeError, match="deleted during its save"), stale[1].saving(30):
+        save(start(tmp_path, "newer"), 30)
+    assert latest_parts(tmp_path) == ["newer 30"] * 2
 
 
 def test_all_ranks_resume_from_one_checkpoint_while_a_stale_worker_completes_another(tmp_path):
