@@ -387,8 +387,10 @@ WORKER, AGENT, SCRIPT = 1, 99, 50
         (1, None, [Process(2, AGENT, 2, uses_store=True), Process(3, AGENT, 3, True, uses_store=True)], {2}),
         (-15, [], [Process(2, AGENT, WORKER, True, name=b"python"), Process(3, 2, WORKER)], set()),
         (-15, [2], [Process(2, AGENT, WORKER), Process(3, 2, WORKER), Process(4, AGENT, WORKER)], {2, 3}),
+        (1, None, [Process(2, AGENT, 2), Process(3, 2, 2, has_loaded_torch=True)], {2, 3}),
+        (-15, [], [Process(2, AGENT, WORKER, has_loaded_torch=True)], set()),
     ],
-    ids=["detached", "attached", "copy", "killed", "wrapper", "store", "handler", "started again"],
+    ids=["detached", "attached", "copy", "killed", "wrapper", "store", "handler", "again", "torch", "handler's torch"],
 )
 def test_only_a_descendant_that_may_train_has_to_end(exit_code, signalled, living, trainers):
     history = SignalHistory()
@@ -397,3 +399,23 @@ def test_only_a_descendant_that_may_train_has_to_end(exit_code, signalled, livin
         history, _ = descendants.signal_group(history, WORKER, SIGTERM, everyone, lambda _: False)
     history = descendants.find_trainers(history, living, {SCRIPT}, {WORKER: exit_code})
     assert history.trainers == trainers
+
+
+PLAIN, WITH_TORCH = WorkerStatus(), WorkerStatus(uses_torch=True)
+
+
+@pytest.mark.parametrize(
+    ("programs", "scripts"),
+    [
+        ([(PLAIN, False), (PLAIN, True)], {0}),
+        ([(WITH_TORCH, False), (PLAIN, False)], {0}),
+        ([(WITH_TORCH, False), (WITH_TORCH, True)], {0}),
+        ([(PLAIN, False), (WITH_TORCH, True)], {1}),
+        ([(PLAIN, True), (PLAIN, True)], {0, 1}),
+        ([(WITH_TORCH, False), (WITH_TORCH._replace(collectives={"0": 1}), True)], {0, 1}),
+    ],
+    ids=["detached upload", "helper", "upload with torch", "detached trainer", "all detached", "communicates"],
+)
+def test_a_wrappers_upload_or_helper_is_not_taken_for_its_script(programs, scripts):
+    of_rank_0 = [descendants.Program(pid, 0, *facts) for pid, facts in enumerate(programs)]
+    assert descendants.choose_scripts([*of_rank_0, descendants.Program(9, 1, PLAIN, True)]) == {*scripts, 9}

@@ -155,13 +155,14 @@ class Guard:
 
 
 def _identify_launch(run_id: str) -> list[str]:
-    """Return a digest of this job, and one of its folder and command line.
+    """Return a digest of this job, and one of its folder, command line and devices.
 
-    A job without an id gets a new one at each start, so only the latter tell it from other jobs.
+    A job without an id gets a new one at each start, so only its folder and command line tell it from other jobs.
     """
-    line = " ".join([os.path.realpath("/proc/self/cwd"), *sys.argv])
-    job = line if run_id == NO_ID or is_drawn_id(run_id) else run_id
-    return [hashlib.sha256(each.encode(errors="replace")).hexdigest() for each in (job, line)]
+    line = [os.path.realpath("/proc/self/cwd"), *sys.argv]
+    devices = sorted(f"{name}={value}" for name, value in os.environ.items() if name.endswith("_VISIBLE_DEVICES"))
+    job = line if run_id == NO_ID or is_drawn_id(run_id) else [run_id]
+    return [hashlib.sha256(" ".join(each).encode(errors="replace")).hexdigest() for each in (job, line + devices)]
 
 
 def _read_own_pid(pid: int) -> str:
@@ -182,7 +183,7 @@ def _list_orphaned_guards(run_id: str) -> list[int]:
         if process.ignores_stop_signals and process.session == process.pid and process.is_alive:
             agent, *digests = guard.read_variable(process.pid, guard.OWNER_VARIABLE).split(" ")
             is_orphan = digests[:1] == [job] and agent != _read_own_pid(process.parent)
-            if is_orphan and (line in digests or not procfs.list_held_processes(process.pid)):
+            if is_orphan and (digests[1:] == [line] or not procfs.list_held_processes(process.pid)):
                 found.append(process.pid)
     return found
 

@@ -23,7 +23,8 @@ Standard input, one line each: ``round TOKEN`` begins a round, and ``round 0`` e
 workers that run. ``deadline SECONDS`` sets the time, on the clock of ``now``, at which the processes are killed; it may
 be ``inf``. The input ends when the agent dies. Two orders take effect only then: ``stop SECONDS`` leaves the
 processes until that time to end by themselves, and ``signal NUMBER PID...`` names the workers that still lack that
-stop's signal. It goes to their process groups. ``leave PID...`` names the workers and scripts that outlive the agent.
+stop's signal. It goes to their process groups. ``leave PID...`` names the workers, scripts and wrappers that
+outlive the agent.
 Standard output: a line with the round's token, before its processes are killed because of the deadline.
 
 A *cleaner*, such as Python's resource tracker, removes the shared memory of other processes once they have ended, and

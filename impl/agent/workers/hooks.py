@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
-from rallypoint.impl.agent.workers import startup
+from rallypoint.impl.agent.workers import procfs, startup
 from rallypoint.impl.agent.workers.guard import mark_by_environment
 from rallypoint.impl.agent.workers.startup.rallypoint_hook import (
     HOOK_VARIABLE,
@@ -23,6 +23,7 @@ from rallypoint.impl.agent.workers.startup.rallypoint_hook import (
     start,
 )
 from rallypoint.model.agent.job.limits import Limits
+from rallypoint.model.agent.workers.descendants import Program, choose_scripts
 from rallypoint.model.agent.workers.status import WorkerStatus, choose_programs, make_status
 
 ANSWER_TIMEOUT_S = 0.1
@@ -61,6 +62,9 @@ class _Connection:
     def __init__(self, sock: socket.socket, pid: int) -> None:
         self.socket = sock
         self.pid = pid
+        lineage = procfs.list_lineage(pid)
+        self.session = lineage[0].session if lineage else None
+        self.wrappers = {process.pid for process in lineage[1:]}
         self.local_rank: int | None = None
         self.status = WorkerStatus()
         self.stacks: list[str] = []
@@ -115,6 +119,7 @@ class WorkerHooks:
     """Listens for the hooks of one round's workers. A worker that is no Python program has none."""
 
     def __init__(self) -> None:
+        self.worker_sessions: Collection[int] = ()
         self._address = f"rallypoint-{secrets.token_hex(16)}"
         self._connections: list[_Connection] = []
         self._listener = socket.socket(socket.AF_UNIX)
@@ -140,6 +145,14 @@ class WorkerHooks:
     def pids(self) -> set[int]:
         """Return the id of each worker's last Python process, even if that has ended."""
         return {connection.pid for connection in self._by_local_rank().values()}
+
+    def list_scripts(self) -> set[int]:
+        """Return the running programs that may be training scripts."""
+        return {each.pid for each in self._choose_scripts() if each.is_open}
+
+    def list_wrappers(self) -> set[int]:
+        """Return the processes that have started such a program. They may start another."""
+        return {pid for each in self._choose_scripts() for pid in each.wrappers}
 
     def read_stacks(self, local_ranks: Collection[int]) -> dict[int, str]:
         """Return the stacks of all threads of these workers, as far as they tell them."""
@@ -194,7 +207,8 @@ class WorkerHooks:
             self.receive(left)
 
     def _accept(self) -> None:
-        latest = self._by_local_rank().values()
+        ended_scripts = {each.local_rank: each for each in self._choose_scripts() if not each.is_open}
+        latest = [*self._by_local_rank().values(), *ended_scripts.values()]
         self._connections = [each for each in self._connections if each.is_open or each in latest]
         with suppress(OSError):
             while True:
@@ -207,6 +221,12 @@ class WorkerHooks:
                     self._connections.append(_Connection(sock, pid))
                 else:
                     sock.close()
+
+    def _choose_scripts(self) -> list[_Connection]:
+        attached = (None, *self.worker_sessions)  # A short program can end before its session is read.
+        programs = [Program(it.pid, it.local_rank, it.status, it.session not in attached) for it in self._connections]
+        scripts = choose_scripts([each for each in programs if each.local_rank is not None])
+        return [each for each in self._connections if each.pid in scripts]
 
     def _by_local_rank(self) -> dict[int, _Connection]:
         return choose_programs(self._connections)

@@ -115,10 +115,11 @@ class WorkerProcesses:
 
     def _tell_of_unguarded(self) -> None:
         if self._unguarded is not None and not self._is_released:
-            pids = {*self._pids.values(), *filter(None, map(self._hooks.pid_of, self._all_pids))}
+            self._hooks.receive()
+            pids = {*self._pids.values(), *self._hooks.list_scripts()}
             if pids != self._unguarded:
                 self._unguarded = pids
-                self._guard.tell("leave", *pids)
+                self._guard.tell("leave", *{it.pid for pid in pids for it in procfs.list_lineage(pid)})
 
     def take_over(self, pids: Collection[int]) -> None:
         """Watch a dead agent's workers, which only a stop will end. A script gets its signal with its wrapper."""
@@ -143,6 +144,7 @@ class WorkerProcesses:
     def watch(self, pids: Mapping[int, int], error_files: Mapping[int, str]) -> None:
         self._pids, self._error_files = dict(pids), error_files
         self._all_pids = dict(pids)
+        self._hooks.worker_sessions = set(pids.values())
         self._guard.tell("workers", *pids.values())
         for local_rank, pid in pids.items():
             self._family.mark(pid)
@@ -209,9 +211,8 @@ class WorkerProcesses:
                 self.signal_leftover(pid, number)
 
     def list_leftovers(self) -> tuple[Leftover, ...]:
-        scripts = set(map(self._hooks.pid_of, self.exit_codes))
-        living = [_describe(process) for process in self._reap_orphans(self._family)]
-        connections = self._find_trainers(living)
+        connections = self._find_trainers(members := self._reap_orphans(self._family))
+        living, scripts = list(map(_describe, members)), self._hooks.list_scripts()
         self._history = descendants.note_leftovers(self._history, living)
         return tuple(
             descendants.describe_leftover(
@@ -222,13 +223,23 @@ class WorkerProcesses:
             for it in living
         )
 
-    def _find_trainers(self, living: Sequence[descendants.Process]) -> dict[int, list[procfs.Connection]]:
+    def _find_trainers(self, members: Sequence[guard.Process]) -> dict[int, list[procfs.Connection]]:
         """Note in the history which of these processes may train. Return the connections that were read for that."""
-        connections = procfs.read_connections([it.pid for it in living if not it.only_loads_data])
-        users = {pid for pid, some in connections.items() if any(it.remote_port == self._store_port for it in some)}
-        living = [it._replace(uses_store=it.pid in users, is_cleaner=guard.is_cleaner(it.pid)) for it in living]
+        connections = procfs.read_connections([it.pid for it in members if it.name != DATA_LOADER_NAME])
+
+        def describe(process: guard.Process) -> descendants.Process:
+            is_left = process.session in self._groups.values() and process.session != process.pid
+            is_python = not process.is_fork and process.name.startswith(descendants.PYTHON_PREFIXES)
+            return _describe(process)._replace(
+                uses_store=any(it.remote_port == self._store_port for it in connections.get(process.pid, ())),
+                is_cleaner=guard.is_cleaner(process.pid),
+                has_loaded_torch=is_left and is_python and procfs.has_loaded_torch(process.pid),
+            )
+
+        self._hooks.receive()
+        scripts = self._hooks.list_scripts() | self._hooks.list_wrappers()
         exit_codes = {group: self.exit_codes.get(rank, -SIGKILL) for rank, group in self._groups.items()}
-        self._history = descendants.find_trainers(self._history, living, self._hooks.pids(), exit_codes)
+        self._history = descendants.find_trainers(self._history, list(map(describe, members)), scripts, exit_codes)
         return connections
 
     def signal_leftover(self, pid: int, number: int) -> None:
@@ -238,7 +249,7 @@ class WorkerProcesses:
 
     def kill(self, *, ends_trainers: bool = True) -> None:
         workers = set(self._pids.values())
-        living = {it.pid: _describe(it) for it in self._family.list_members(workers) if it.is_alive}
+        living = {it.pid: it for it in self._family.list_members(workers) if it.is_alive}
         self._find_trainers(list(living.values()))
         trainers = self._history.trainers if ends_trainers else frozenset()
         self._has_left_processes = bool(living.keys() - trainers)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from rallypoint.impl.agent.workers.guard import list_processes, read_process
+from rallypoint.impl.agent.workers.guard import Process, list_processes, read_process
 from rallypoint.model.agent.workers.saves import WrittenFile
 from rallypoint.model.agent.workers.status import Sample, Usage, WorkerStatus
 
@@ -87,6 +87,21 @@ def read_connections(pids: Collection[int]) -> dict[int, list[Connection]]:
                 port, queue = row[2].partition(":")[2], row[4].partition(":")[0]
                 connections[f"socket:[{row[9]}]"] = Connection(int(port, 16), int(queue, 16))
     return {pid: [connections[it] for it in _read_descriptors(pid).values() if it in connections] for pid in pids}
+
+
+def list_lineage(pid: int) -> list[Process]:
+    """Return this process and its ancestors, as far as they are below the caller."""
+    lineage = []
+    while pid != os.getpid() and (process := read_process(pid)):
+        lineage.append(process)
+        pid = process.parent
+    return lineage if pid == os.getpid() else lineage[:1]
+
+
+def has_loaded_torch(pid: int) -> bool:
+    with suppress(OSError):
+        return b"/libtorch" in Path(f"/proc/{pid}/maps").read_bytes()
+    return False
 
 
 def list_held_processes(pid: int) -> list[int]:

@@ -59,7 +59,7 @@ def walk(checkpoint: Path) -> Iterator[Path]:
 
 def measure(checkpoint: Path) -> int:
     """Return the bytes of its data, as far as they can be read."""
-    sizes = []
+    sizes: list[int] = []
     with suppress(OSError):
         sizes += (path.lstat().st_size for path in walk(checkpoint))
     return sum(sizes)

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from rallypoint.model.agent.workers.status import Usage
+from rallypoint.model.agent.workers.status import Usage, WorkerStatus
 from rallypoint.model.agent.workers.stopping import SIGKILL, Leftover
 
 UNIT_OF_WORK = Usage(cpu_s=0.2, read_bytes=1 << 20, written_bytes=1 << 11)
@@ -37,6 +37,18 @@ class Process(NamedTuple):
     name: bytes = b""
     uses_store: bool = False
     """Whether it is connected to the store of the round's workers. This is looked up only for leftovers."""
+    has_loaded_torch: bool = False
+    """This is looked up only for the Python programs that are left in a worker's session."""
+
+
+class Program(NamedTuple):
+    """A Python program with a hook, which a worker is or which its wrapper has started. It may have ended."""
+
+    pid: int
+    local_rank: int | None
+    status: WorkerStatus
+    is_detached: bool
+    """Whether it has left its worker's session."""
 
 
 class Delivery(NamedTuple):
@@ -104,6 +116,16 @@ def note_leftovers(history: SignalHistory, living: Sequence[Process]) -> SignalH
     return history._replace(signalled=frozenset(signalled), known=history.known | {process.pid for process in living})
 
 
+def choose_scripts(programs: Sequence[Program]) -> set[int]:
+    """Return the programs that may be training scripts, and not an upload or a helper of their wrapper.
+
+    A worker's scripts use torch if any of its programs does. Among those, they are not detached unless all are.
+    """
+    ratings = {each.pid: (each.status.uses_torch, not each.is_detached) for each in programs}
+    best = {each.local_rank: ratings[each.pid] for each in sorted(programs, key=lambda each: ratings[each.pid])}
+    return {each.pid for each in programs if each.status.collectives or ratings[each.pid] == best[each.local_rank]}
+
+
 def find_trainers(
     history: SignalHistory, living: Sequence[Process], scripts: Collection[int], exit_codes: Mapping[int, int | None]
 ) -> SignalHistory:
@@ -111,13 +133,16 @@ def find_trainers(
 
     * A script, a program that is connected to the workers' store, and the wrappers above these.
     * A process that has outlived the signal to its worker's group. What a handler starts later has not.
-    * In a group that has had no signal: a copy of the worker, and any Python program if the worker was killed, because
-      that worker may have been its wrapper.
+    * In a worker's group that has had no signal: a copy of the worker, and any Python program if the worker was killed,
+      because that worker may have been its wrapper.
+    * A program in a worker's session that has loaded torch, unless a handler has started it.
     * The children that all these have in their own groups, such as a trainer that a wrapper has started again.
     """
     living = [process for process in living if not process.is_cleaner]
     members = {process.pid: process for process in living}
-    wrapped = [it.pid for it in living if it.pid in scripts or (it.uses_store and not it.is_fork)]
+    programs = [process for process in living if not process.is_fork]
+    wrapped = [it.pid for it in programs if it.uses_store or (it.has_loaded_torch and it.group not in history.groups)]
+    wrapped += members.keys() & scripts
     for pid in wrapped:
         wrapped += {members[pid].parent} & members.keys()
     earlier = history.earlier.union(wrapped)

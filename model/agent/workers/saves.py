@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from rallypoint.model.agent.job.evidence import WAITING
 from rallypoint.model.agent.job.limits import Limits
-from rallypoint.model.agent.workers.status import Sample, WorkerStatus, find_posture
+from rallypoint.model.agent.workers.status import BUSY_BYTES_PER_S, Sample, WorkerStatus, find_posture
 
 OTHER_FILES = re.compile(r"\.(log|out|err|txt|csv|tsv|jsonl|lock|pid|db|sqlite3?)(-\w+|\.\d+)?$")
 LOOK_INTERVAL_S = 5.0  # The files are listed this often while nobody asks, so that their age is known.
@@ -32,6 +32,7 @@ FAST_BYTES_PER_S = 1 << 18  # A file that grows faster counts as a checkpoint, w
 RATE_INTERVAL_S = 1.0  # In a shorter time, a log that flushes its buffer would seem fast.
 NEW_FILE_S = 10.0  # A file that has grown slowly during so much training is a log.
 PAUSE_S = 3.0  # A file that has not changed for this long holds up no stop, and no longer counts as fast.
+ORPHAN_PAUSE_S = 10.0  # The save of a dead agent's worker may pause for this long between two files.
 
 
 class WrittenFile(NamedTuple):
@@ -124,9 +125,14 @@ def follow_save(seen_at: float, statuses: Iterable[WorkerStatus], watch: FileWat
     return seen_at, watch.looked_at < seen_at + Limits.save_watch_s
 
 
-def must_await_save(is_saving: bool, waited_s: float, limit_s: float) -> bool:
-    """Return whether a new launch still leaves a dead agent's workers alone. They may be between two files."""
-    return waited_s < Limits.save_watch_s or (is_saving and waited_s < limit_s)
+def follow_orphans(seen_at: float, is_saving: bool, bytes_per_s: float, now: float) -> tuple[float, bool]:
+    """Return when a dead agent's workers last seemed to save, and whether a new launch still leaves them alone.
+
+    No hook shows their save, and a file of it may be open for only a moment. So any fast writing counts.
+    """
+    if is_saving or bytes_per_s > BUSY_BYTES_PER_S:
+        seen_at = now
+    return seen_at, now < seen_at + ORPHAN_PAUSE_S
 
 
 class Writer(NamedTuple):

@@ -153,6 +153,32 @@ def test_a_restart_ends_a_detached_trainer_and_leaves_uploads_and_a_submitted_jo
 
 
 @isolated(120)
+def test_a_restart_ends_a_wrappers_trainer_that_has_no_hook_and_leaves_its_python_upload():
+    script = """
+        if ROUND > 1:
+            say("restarted"), wait_for("finish"), sys.exit()
+        if sys.argv[1] == "trainer":
+            import torch
+        say(sys.argv[1])
+        sys.argv[1] == "preparation" or wait_for("finish")
+    """
+    job, run = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, ""), f"{sys.executable} train.py"
+    first_round = f"{run} preparation; PYTHONPATH= timeout 100 {run} trainer & setsid {run} upload &"
+    job.command = [
+        "sh",
+        "-c",
+        f"[ -e fail ] && exec {run}; {first_round} until [ -e fail ]; do sleep 0.1; done; exit 1",
+    ]
+    job.start("A")
+    (trainer,), (upload,) = job.hears("trainer"), job.hears("upload")
+    job.touch("fail")
+    job.hears("restarted")
+    assert (is_alive(trainer["pid"]), is_alive(upload["pid"])) == (False, True)
+    job.touch("finish")
+    job.ends(A=0)
+
+
+@isolated(120)
 def test_a_worker_that_waits_for_its_fork_and_its_daemon_still_saves():
     script = """
         warned = []

@@ -128,13 +128,13 @@ def test_only_a_worker_that_nobody_can_replace_outlives_its_agent(is_alone):
 @isolated(120)
 def test_a_relaunch_lets_a_dead_agents_worker_save_and_then_stops_it():
     script = """
-        if os.path.exists("model"):
-            say("relaunched", size=os.path.getsize("model"), is_alone=os.path.exists("stopped")), sys.exit()
+        if os.path.exists("shard-0"):
+            say("relaunched", is_whole=os.path.exists("shard-2"), is_alone=os.path.exists("stopped")), sys.exit()
         signal.signal(signal.SIGTERM, lambda *_: (time.sleep(0.5), open("stopped", "w"), os._exit(1)))
-        with open("model", "wb", buffering=0) as file:
-            say("saving"), wait_for("go")
-            for _ in range(20):
-                file.write(b"x"), time.sleep(0.1)
+        for number in range(3):
+            open(f"shard-{number}", "wb").write(bytes(1 << 20))
+            number or (say("saving"), wait_for("go"))
+            time.sleep(2)
         time.sleep(999)
     """
     job = ScriptJob(C10D, "1").runs(script, "")
@@ -146,20 +146,21 @@ def test_a_relaunch_lets_a_dead_agents_worker_save_and_then_stops_it():
     job.says("A2", "of a dead agent")
     job.touch("go")
     job.ends(A2=0)
-    assert job.said("relaunched", size=20, is_alone=True)
+    assert job.said("relaunched", is_whole=True, is_alone=True)
 
 
+@pytest.mark.parametrize(("role", "devices"), [("second", "0"), ("first", "1")], ids=["line", "devices"])
 @isolated(120)
-def test_another_job_with_the_same_id_leaves_a_dead_agents_worker_alone():
+def test_another_job_with_the_same_id_leaves_a_dead_agents_worker_alone(role, devices):
     script = """
-        if os.environ["ROLE_NAME"] == "first":
+        if os.environ["JOB_NODE"] == "A":
             say("started"), wait_for("go"), say("saved")
     """
     job = ScriptJob(C10D, "1").runs(script, "")
-    job.launch("A", ["--rdzv-id=1", "--role=first"], None)
+    job.launch("A", ["--rdzv-id=1", "--role=first"], lambda: os.environ.update(CUDA_VISIBLE_DEVICES="0"))
     job.hears("started")
     kill_agent_and_leave_workers(job, "A")
-    job.launch("A2", ["--rdzv-id=1", "--role=second"], None)
+    job.launch("A2", ["--rdzv-id=1", f"--role={role}"], lambda: os.environ.update(CUDA_VISIBLE_DEVICES=devices))
     job.ends(A2=0)
     assert "of a dead agent" not in job.log("A2")
     job.touch("go")
