@@ -61,13 +61,14 @@ def test_a_silent_node_frees_the_survivor_and_breaks_no_other_connection():
 
 
 HELPER = """
-import subprocess
-say("helps", helper=subprocess.Popen(["sleep", "1000"]).pid)
+if not (helper := os.fork()):
+    time.sleep(1000), os._exit(0)
+say("helps", helper=helper)
 """
 
 
 @isolated(400)
-def test_a_failed_worker_is_replaced_with_its_children_while_its_neighbour_keeps_its_own():
+def test_a_failed_worker_is_replaced_with_its_forks_while_its_neighbour_keeps_its_own():
     job = started(C10D, "1", "AA", "--nproc-per-node=2", "--log-dir=logs", "--redirects=1", before=HELPER)
     for failures, (place, fault) in enumerate([("step", RAISE), ("commit", KILL_WORKER)], 1):
         workers = job.goes_on("AA", partial(job.order, "A", place, fault))
