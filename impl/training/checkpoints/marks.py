@@ -58,7 +58,7 @@ def read_status(checkpoint: Path) -> Status:
 
 
 def is_torn(checkpoint: Path) -> bool:
-    return bool(list_marks(checkpoint, "failed")) or not list_marks(checkpoint, "saved")
+    return bool(list_marks(checkpoint, "failed")) or not list_marks(checkpoint, "saved-by-0-")
 
 
 def is_marked(checkpoint: Path) -> bool:

@@ -180,14 +180,7 @@ class Start:
                 self.owner.finish_rollbacks()
                 checkpoints = read_checkpoints(self.folder)
             self.owner.forget_complete_saves(checkpoints)
-            self._delete(repeated := choice.choose_repeated(checkpoints, self.number, None if is_saved else step))
-            checkpoints = [each for each in checkpoints if each not in repeated]
-            if not is_saved and (
-                torn := choice.choose_torn(checkpoints, self.number, files.read_free_bytes(self.folder))
-            ):
-                logger.warning("%s is nearly full, so the saves that have failed there are deleted", self.folder)
-                self._delete(torn)
-                checkpoints = [each for each in checkpoints if each not in torn]
+            checkpoints = self._delete_failures(checkpoints, None if is_saved else step)
             whole, edited = cache(partial(is_whole, self.folder)), cache(partial(is_only_edited, self.folder))
             resumed = choice.choose_resumed([each for each in checkpoints if not each.is_users_copy], whole, edited)
             doomed = choice.choose_leftovers(checkpoints, self.number, resumed)
@@ -215,6 +208,18 @@ class Start:
             self._delete(doomed)
         except (OSError, ValueError) as error:  # This need not end the training.
             logger.warning("deleting no checkpoints in %s: %s", self.folder, error)
+
+    def _delete_failures(self, checkpoints: list[Checkpoint], next_step: int | None) -> list[Checkpoint]:
+        """Delete the incomplete saves that would fill the volume, and return the remaining checkpoints."""
+        self._delete(repeated := choice.choose_repeated(checkpoints, self.number, next_step))
+        checkpoints = [each for each in checkpoints if each not in repeated]
+        if next_step is None or not any(each.is_torn for each in checkpoints):
+            return checkpoints
+        whole_bytes = sum(files.measure(self.folder / each.path) for each in choice.list_history(checkpoints)[:1])
+        if torn := choice.choose_torn(checkpoints, self.number, files.read_free_bytes(self.folder), whole_bytes):
+            logger.warning("%s is nearly full, so the saves that have failed there are deleted", self.folder)
+            self._delete(torn)
+        return [each for each in checkpoints if each not in torn]
 
     def _delete(self, checkpoints: Sequence[Checkpoint]) -> None:
         """Delete these, and go on if one is write-protected or another user's."""

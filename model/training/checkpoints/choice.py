@@ -41,7 +41,7 @@ class Checkpoint:
     is_users_copy: bool = False  # It is never changed. The user may remove it at any time, so it replaces nothing.
     is_alias: bool = False  # Its files are hard links to those of the published checkpoint of its step.
     size: int = 0  # The bytes of its data. They are counted only if it is not complete.
-    is_torn: bool = False  # It is not complete, and either a rank has failed in it, or none has stored its part.
+    is_torn: bool = False  # It is not complete, and either a rank has failed in it, or rank 0 has not finished it.
 
 
 class Phase(Enum):
@@ -171,10 +171,15 @@ def choose_repeated(
     return [each for each in earlier if each != largest[each.step, each.is_torn]]
 
 
-def choose_torn(checkpoints: Sequence[Checkpoint], own_start: int, free_bytes: float) -> list[Checkpoint]:
-    """Return the torn saves if one of them would not fit again, because no checkpoint could then reach its step."""
+def choose_torn(
+    checkpoints: Sequence[Checkpoint], own_start: int, free_bytes: float, whole_bytes: int = 0
+) -> list[Checkpoint]:
+    """Return the torn saves if the next save would not fit, because no checkpoint could then reach their steps.
+
+    That save is taken to be as large as each of them, and as the last checkpoint, which has ``whole_bytes``.
+    """
     torn = [each for each in checkpoints if each.is_torn and _has_ended(each, own_start)]
-    return torn if any(each.size >= free_bytes for each in torn) else []
+    return torn if any(max(each.size, whole_bytes) >= free_bytes for each in torn) else []
 
 
 def choose_surplus(

@@ -114,12 +114,12 @@ def test_an_evaluation_deletes_neither_of_two_attempts_at_a_step(tmp_path):
     assert len(stored(tmp_path)) == 2
 
 
-@pytest.mark.parametrize(("free_bytes", "steps"), [(3, [10, 20, 50]), (1000, [10, 20, 30, 40, 50])])
+@pytest.mark.parametrize(("free_bytes", "steps"), [(3, [10, 20, 50]), (10, [10, 20, 50]), (1000, [10, 20, 30, 40, 50])])
 def test_torn_saves_give_way_only_if_they_leave_no_room_for_the_next(free_bytes, steps, tmp_path):
     save(workers := start(tmp_path, "first"), 10)
     workers[0].save(20)
-    for step in 30, 40:
-        fail_after_writing(workers[0], step, "half")
+    fail_after_writing(workers[0], 30, "half")
+    workers[1].save(40, "seed")  # Rank 0 is killed in this one.
     with mock.patch.object(shutil, "disk_usage", return_value=mock.Mock(total=2000, free=free_bytes)):
         start(tmp_path, "second")[0].save(50)
     assert sorted(map(step_of, stored(tmp_path))) == steps

@@ -427,7 +427,7 @@ def test_a_start_makes_room_if_a_failed_save_has_filled_the_volume(tmp_path):
 
     with mock.patch.object(Path, "mkdir", mkdir_if_there_is_room):
         assert latest_parts(tmp_path) == ["first 10"] * 2
-    assert sorted(map(step_of, stored(tmp_path))) == [10, 30, 40]
+    assert sorted(map(step_of, stored(tmp_path))) == [10, 30]
 
 
 def test_a_start_that_only_reads_does_not_disturb_a_save(tmp_path):
