@@ -151,9 +151,10 @@ def _await_earlier_workers(run_id: str, timeout_s: float, stop_s: float | None) 
 
         stop_orphaned_workers(pids, save_s=timeout_s / 2, stop_s=DEFAULT_LIMITS.stop_s if stop_s is None else stop_s)
     if guards := await_orphaned_guards(check_run_id(run_id), timeout_s):
+        pids = list_orphaned_workers(check_run_id(run_id)) or guards
         raise RendezvousTimeoutError(
             f"the workers of a dead agent on this machine have not stopped within {timeout_s:g} s (join_timeout): "
-            f"start this node again later, or end them with `kill -KILL {' '.join(map(str, guards))}`"
+            f"start this node again later, or end them with `kill -KILL {' '.join(map(str, pids))}`"
         )
 
 

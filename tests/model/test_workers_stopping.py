@@ -387,13 +387,26 @@ WORKER, AGENT, SCRIPT = 1, 99, 50
         (1, None, [Process(2, AGENT, 2, uses_store=True), Process(3, AGENT, 3, True, uses_store=True)], {2}),
         (-15, [], [Process(2, AGENT, WORKER, True, name=b"python"), Process(3, 2, WORKER)], set()),
         (-15, [2], [Process(2, AGENT, WORKER), Process(3, 2, WORKER), Process(4, AGENT, WORKER)], {2, 3}),
-        (1, None, [Process(2, AGENT, 2), Process(3, 2, 2, has_loaded_torch=True)], {2, 3}),
+        (1, None, [Process(2, AGENT, 2), Process(3, 2, 2, is_attached=True, has_loaded_torch=True)], {2, 3}),
         (-15, [], [Process(2, AGENT, WORKER, has_loaded_torch=True)], set()),
+        (1, None, [Process(2, AGENT, 2, True, name=b"python", is_attached=True)], {2}),
     ],
-    ids=["detached", "attached", "copy", "killed", "wrapper", "store", "handler", "again", "torch", "handler's torch"],
+    ids=[
+        "detached",
+        "attached",
+        "copy",
+        "killed",
+        "wrapper",
+        "store",
+        "handler",
+        "again",
+        "torch",
+        "late",
+        "own group",
+    ],
 )
 def test_only_a_descendant_that_may_train_has_to_end(exit_code, signalled, living, trainers):
-    history = SignalHistory()
+    history, living = SignalHistory(), [it._replace(is_attached=it.is_attached or it.group == WORKER) for it in living]
     if signalled is not None:
         everyone = [Process(WORKER, AGENT, WORKER), *(it for it in living if it.pid in signalled)]
         history, _ = descendants.signal_group(history, WORKER, SIGTERM, everyone, lambda _: False)

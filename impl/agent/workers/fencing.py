@@ -162,7 +162,10 @@ def _identify_launch(run_id: str) -> list[str]:
     line = [os.path.realpath("/proc/self/cwd"), *sys.argv]
     devices = sorted(f"{name}={value}" for name, value in os.environ.items() if name.endswith("_VISIBLE_DEVICES"))
     job = line if run_id == NO_ID or is_drawn_id(run_id) else [run_id]
-    return [hashlib.sha256(" ".join(each).encode(errors="replace")).hexdigest() for each in (job, line + devices)]
+    return [
+        hashlib.sha256(" ".join(each).encode(errors="replace")).hexdigest()
+        for each in (job, line + sys.orig_argv[1:] + devices)
+    ]
 
 
 def _read_own_pid(pid: int) -> str:

@@ -52,6 +52,9 @@ class Processes(Protocol):
     ) -> None:
         """Signal a worker and its process group. ``spares_forks`` concerns only the forks that catch the signal."""
 
+    def note_stop(self, first_failed: int | None) -> None:
+        """Note what the workers have started so far. ``first_failed`` is a local rank."""
+
     def signal_spared_forks(self, number: int) -> None: ...
 
     def keep(self, local_rank: int) -> None:

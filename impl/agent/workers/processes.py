@@ -73,6 +73,7 @@ class WorkerProcesses:
         self._history = SignalHistory()
         self._groups: dict[int, int] = {}
         """Each worker's process group. Functions share that of the agent."""
+        self._sessions: set[int] = set()
         self._reaped_at = -math.inf
         self._survivors: set[int] = set()
         self._kept_pids: set[int] = set()
@@ -123,9 +124,10 @@ class WorkerProcesses:
 
     def take_over(self, pids: Collection[int]) -> None:
         """Watch a dead agent's workers, which only a stop will end. A script gets its signal with its wrapper."""
-        found = filter(None, map(guard.read_process, pids))
-        self._family.sessions.update(pids)
-        self.watch(dict(enumerate(it.pid for it in found if it.group == it.pid or it.group not in pids)), {})
+        living = {it.pid: it for it in map(guard.read_process, pids) if it and it.is_alive}
+        self._family.sessions.update(pids, *procfs.find_descendants(living).values())
+        workers = (pid for pid, it in living.items() if it.group == pid or it.group not in living)
+        self.watch(dict(enumerate(workers)), {})
         self.release()
 
     def begin_stop(self, timeout_s: float, number: int = 0) -> None:
@@ -144,11 +146,12 @@ class WorkerProcesses:
     def watch(self, pids: Mapping[int, int], error_files: Mapping[int, str]) -> None:
         self._pids, self._error_files = dict(pids), error_files
         self._all_pids = dict(pids)
-        self._hooks.worker_sessions = set(pids.values())
+        self._hooks.worker_sessions = self._sessions
         self._guard.tell("workers", *pids.values())
         for local_rank, pid in pids.items():
             self._family.mark(pid)
             self._groups[local_rank] = process.group if (process := guard.read_process(pid)) else pid
+            self._sessions.add(process.session if process else pid)
             with suppress(ProcessLookupError):
                 self._kernel_kills.append(KillOnAgentDeath(pid))
             with suppress(AttributeError, OSError):  # Before Linux 5.3, an exit is seen at the end of a wait.
@@ -205,6 +208,11 @@ class WorkerProcesses:
             _deliver(delivery)
         self._tell_of_owed_signal(local_rank)
 
+    def note_stop(self, first_failed: int | None) -> None:
+        stopped = descendants.choose_stopped_groups(self._all_pids, self.exit_codes, first_failed)
+        living = list(map(_describe, self._family.list_members(set(self._pids.values()))))
+        self._history = descendants.note_stop(self._history, [self._all_pids[each] for each in stopped], living)
+
     def signal_spared_forks(self, number: int) -> None:
         if spared := self._history.spared - self._history.signalled:
             for pid in spared & self._family.find(set(self._pids.values())):
@@ -228,12 +236,12 @@ class WorkerProcesses:
         connections = procfs.read_connections([it.pid for it in members if it.name != DATA_LOADER_NAME])
 
         def describe(process: guard.Process) -> descendants.Process:
-            is_left = process.session in self._groups.values() and process.session != process.pid
-            is_python = not process.is_fork and process.name.startswith(descendants.PYTHON_PREFIXES)
+            is_attached = process.session in self._sessions and process.pid not in self._pids.values()
             return _describe(process)._replace(
-                uses_store=any(it.remote_port == self._store_port for it in connections.get(process.pid, ())),
                 is_cleaner=guard.is_cleaner(process.pid),
-                has_loaded_torch=is_left and is_python and procfs.has_loaded_torch(process.pid),
+                is_attached=is_attached,
+                has_loaded_torch=is_attached and not process.is_fork and procfs.has_loaded_torch(process.pid),
+                uses_store=any(it.remote_port == self._store_port for it in connections.get(process.pid, ())),
             )
 
         self._hooks.receive()

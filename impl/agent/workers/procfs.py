@@ -18,6 +18,7 @@ FORK_SERVER_COMMAND = b".forkserver import main;"
 
 
 class Connection(NamedTuple):
+    local_port: int
     remote_port: int
     unsent_bytes: int
     """No counter of a process includes what it sends over TCP."""
@@ -84,9 +85,14 @@ def read_connections(pids: Collection[int]) -> dict[int, list[Connection]]:
     for table in ("tcp", "tcp6") if pids else ():
         with suppress(OSError):
             for row in map(str.split, Path(f"/proc/self/net/{table}").read_text().splitlines()[1:]):
-                port, queue = row[2].partition(":")[2], row[4].partition(":")[0]
-                connections[f"socket:[{row[9]}]"] = Connection(int(port, 16), int(queue, 16))
+                numbers = row[1].partition(":")[2], row[2].partition(":")[2], row[4].partition(":")[0]
+                connections[f"socket:[{row[9]}]"] = Connection(*(int(each, 16) for each in numbers))
     return {pid: [connections[it] for it in _read_descriptors(pid).values() if it in connections] for pid in pids}
+
+
+def read_stored_bytes(pids: Iterable[int]) -> int:
+    """Return what these processes have written to disks, and not to pipes or sockets."""
+    return sum(int(_read_fields(pid, "io").get(b"write_bytes", 0)) for pid in pids)
 
 
 def list_lineage(pid: int) -> list[Process]:

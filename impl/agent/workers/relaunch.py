@@ -12,11 +12,12 @@ from contextlib import closing
 
 from rallypoint.impl.agent.workers import procfs
 from rallypoint.impl.agent.workers.fencing import Guard
+from rallypoint.impl.agent.workers.guard import read_variable
 from rallypoint.impl.agent.workers.hangs import WorkerWatch
 from rallypoint.impl.agent.workers.processes import WorkerProcesses
 from rallypoint.impl.agent.workers.workers import LocalWorkers
 from rallypoint.impl.core.log import tell
-from rallypoint.model.agent.workers.saves import RATE_INTERVAL_S, follow_orphans
+from rallypoint.model.agent.workers.saves import RATE_INTERVAL_S, OrphanWatch, follow_orphans
 from rallypoint.model.agent.workers.stopping import plan_stop_of_orphans
 
 
@@ -24,19 +25,23 @@ def stop_orphaned_workers(pids: Sequence[int], *, save_s: float, stop_s: float) 
     """Wait up to ``save_s`` for the end of a save, and then make an ordinary stop with the timeout ``stop_s``."""
     tell(f"stopping the processes {list(pids)} of a dead agent of this job, once they do not save", logging.WARNING)
     with closing(Guard()) as guard:
-        processes = WorkerProcesses(guard)
+        port = read_variable(pids[0], "MASTER_PORT")
+        processes = WorkerProcesses(guard, int(port) if port.isdecimal() else None)
         with closing(LocalWorkers(processes, 0, WorkerWatch(processes, None, ("", 0), set()))) as workers:
             processes.take_over(pids)
-            began_at = seen_at = time.monotonic()
-            written_bytes, may_save = _read_written_bytes(pids), True
-            while processes.running and may_save and time.monotonic() < began_at + save_s:
+            began_at = time.monotonic()
+            watch = OrphanWatch(began_at, _read_output(pids)[0])
+            while processes.running and watch.may_save(now := time.monotonic()) and now < began_at + save_s:
                 time.sleep(RATE_INTERVAL_S)
-                before, written_bytes = written_bytes, _read_written_bytes(pids)
-                bytes_per_s = (written_bytes - before) / RATE_INTERVAL_S
-                seen_at, may_save = follow_orphans(seen_at, workers.is_saving(), bytes_per_s, time.monotonic())
+                watch = follow_orphans(watch, *_read_output(pids), time.monotonic(), is_saving=workers.is_saving())
                 processes.wait(0)
             workers.stop(plan_stop_of_orphans(stop_s), None, tuple)
 
 
-def _read_written_bytes(pids: Sequence[int]) -> int:
-    return procfs.read_usage(set().union(*procfs.find_descendants(pids).values())).written_bytes
+def _read_output(pids: Sequence[int]) -> tuple[int, int]:
+    """Return the bytes that they and their descendants have stored, and those that they are sending to others."""
+    family = set().union(*procfs.find_descendants(pids).values())
+    connections = [each for some in procfs.read_connections(family).values() for each in some]
+    own_ports = {each.local_port for each in connections}  # Their collectives use these.
+    unsent_bytes = sum(each.unsent_bytes for each in connections if each.remote_port not in own_ports)
+    return procfs.read_stored_bytes(family), unsent_bytes

@@ -210,6 +210,8 @@ class LocalWorkers:
         self.is_stopped = True
         self.processes.wait(0)
         self.log_stacks(root_cause)
+        failure = self.evidence().failure
+        self.processes.note_stop(failure.rank - self._first_rank if failure and failure.rank is not None else None)
         if stop.signals_spared_forks(has_running_workers=bool(self.processes.running)):
             self.processes.signal_spared_forks(stop.number)
         state = StopState(stop, time.monotonic(), frozenset(self._signalled))

@@ -35,10 +35,11 @@ class Process(NamedTuple):
     descends_from_fork_server: bool = False
     """Whether it runs the program of the fork server of ``multiprocessing``. This is looked up only for loaders."""
     name: bytes = b""
-    uses_store: bool = False
-    """Whether it is connected to the store of the round's workers. This is looked up only for leftovers."""
+    is_attached: bool = False
+    """Whether it is still in a worker's session. This and the following are looked up only for leftovers."""
     has_loaded_torch: bool = False
-    """This is looked up only for the Python programs that are left in a worker's session."""
+    uses_store: bool = False
+    """Whether it is connected to the store of the round's workers."""
 
 
 class Program(NamedTuple):
@@ -69,7 +70,7 @@ class SignalHistory(NamedTuple):
     groups: frozenset[int] = frozenset()
     """The process groups whose worker has had a signal."""
     earlier: frozenset[int] = frozenset()
-    """The members of these groups at their first signal, and the wrappers that were seen above a trainer."""
+    """What a signal to its group has ended or would have, and the wrappers that were seen above a trainer."""
     trainers: frozenset[int] = frozenset()
     """What ``find_trainers`` has last found."""
 
@@ -91,7 +92,7 @@ def signal_group(
     plain = {process.pid for process in others} - spared
     newly_signalled = plain - history.signalled
     known = {process.pid for process in everyone if process.parent in newly_signalled} | spared
-    groups = {process.group for process in everyone if process.pid == worker} - history.groups
+    groups = {process.group for process in everyone if process.pid == process.group == worker} - history.groups
     history = SignalHistory(
         history.signalled | plain,
         history.spared | spared,
@@ -102,6 +103,23 @@ def signal_group(
     if len(plain) == len(group):
         return history, (Delivery(worker, number, includes_group=True),)
     return history, tuple(Delivery(pid, number) for pid in (worker, *sorted(plain)))
+
+
+def choose_stopped_groups(
+    local_ranks: Collection[int], exit_codes: Mapping[int, int | None], first_failed: int | None
+) -> set[int]:
+    """Return the workers whose groups PyTorch's agent would signal: it acts on the first failure, and stops the rest.
+
+    Ours lets a victim of that failure exit by itself. Its group must end all the same, or a server in it would keep
+    the next round from its port.
+    """
+    return {each for each in local_ranks if each != first_failed and exit_codes.get(each) != 0}
+
+
+def note_stop(history: SignalHistory, groups: Collection[int], living: Sequence[Process]) -> SignalHistory:
+    """Note that the present members of these groups have to end, unless a handler may already have started some."""
+    doomed = {it.pid for it in living if it.group in groups and it.group not in history.groups}
+    return history._replace(earlier=history.earlier | doomed)
 
 
 def note_leftovers(history: SignalHistory, living: Sequence[Process]) -> SignalHistory:
@@ -132,28 +150,26 @@ def find_trainers(
     """Note in the history which descendants may train. ``exit_codes`` has the workers, by their process groups.
 
     * A script, a program that is connected to the workers' store, and the wrappers above these.
-    * A process that has outlived the signal to its worker's group. What a handler starts later has not.
-    * In a worker's group that has had no signal: a copy of the worker, and any Python program if the worker was killed,
-      because that worker may have been its wrapper.
-    * A program in a worker's session that has loaded torch, unless a handler has started it.
+    * A process that a signal to its worker's group has not ended. What a handler starts later does not count.
+    * Elsewhere in a worker's session: a program that has loaded torch and its wrappers, a copy of the worker, and any
+      Python program if the worker was killed, because that worker may have been its wrapper.
     * The children that all these have in their own groups, such as a trainer that a wrapper has started again.
     """
-    living = [process for process in living if not process.is_cleaner]
-    members = {process.pid: process for process in living}
-    programs = [process for process in living if not process.is_fork]
-    wrapped = [it.pid for it in programs if it.uses_store or (it.has_loaded_torch and it.group not in history.groups)]
-    wrapped += members.keys() & scripts
+    members = {process.pid: process for process in living if not process.is_cleaner}
+    attached = [it for it in members.values() if it.is_attached and it.group not in history.groups]
+    wrapped = [it.pid for it in members.values() if it.pid in scripts or (it.uses_store and not it.is_fork)]
+    wrapped += [it.pid for it in attached if it.has_loaded_torch and not it.is_fork]
     for pid in wrapped:
         wrapped += {members[pid].parent} & members.keys()
     earlier = history.earlier.union(wrapped)
     found = list(earlier & members.keys())
-    for process in living:
-        if process.group in exit_codes and process.group not in history.groups:
-            was_wrapped = (exit_codes[process.group] or 0) < 0 and process.name.startswith(PYTHON_PREFIXES)
-            if was_wrapped or (process.is_fork and process.name not in SHELLS):
-                found.append(process.pid)
+    for process in attached:
+        was_wrapped = (exit_codes.get(process.group) or 0) < 0 and process.name.startswith(PYTHON_PREFIXES)
+        if was_wrapped or (process.is_fork and process.name not in SHELLS):
+            found.append(process.pid)
     for pid in found:
-        found += {it.pid for it in living if it.parent == pid and it.group == members[pid].group}.difference(found)
+        children = {it.pid for it in members.values() if it.parent == pid and it.group == members[pid].group}
+        found += children.difference(found)
     return history._replace(earlier=earlier, trainers=frozenset(found))
 
 

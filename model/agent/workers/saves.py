@@ -125,14 +125,26 @@ def follow_save(seen_at: float, statuses: Iterable[WorkerStatus], watch: FileWat
     return seen_at, watch.looked_at < seen_at + Limits.save_watch_s
 
 
-def follow_orphans(seen_at: float, is_saving: bool, bytes_per_s: float, now: float) -> tuple[float, bool]:
-    """Return when a dead agent's workers last seemed to save, and whether a new launch still leaves them alone.
+class OrphanWatch(NamedTuple):
+    """What a new launch knows of a dead agent's workers."""
 
-    No hook shows their save, and a file of it may be open for only a moment. So any fast writing counts.
+    seen_at: float
+    """When they last seemed to save."""
+    stored_bytes: int
+
+    def may_save(self, now: float) -> bool:
+        return now < self.seen_at + ORPHAN_PAUSE_S
+
+
+def follow_orphans(
+    watch: OrphanWatch, stored_bytes: int, unsent_bytes: int, now: float, *, is_saving: bool
+) -> OrphanWatch:
+    """Take in a look, which is due every ``RATE_INTERVAL_S``.
+
+    No hook shows their save, and a file of it may be open for only a moment. So any fast writing or sending counts.
     """
-    if is_saving or bytes_per_s > BUSY_BYTES_PER_S:
-        seen_at = now
-    return seen_at, now < seen_at + ORPHAN_PAUSE_S
+    is_fast = max(stored_bytes - watch.stored_bytes, unsent_bytes) > BUSY_BYTES_PER_S * RATE_INTERVAL_S
+    return OrphanWatch(now if is_saving or is_fast else watch.seen_at, stored_bytes)
 
 
 class Writer(NamedTuple):

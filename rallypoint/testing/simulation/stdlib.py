@@ -250,6 +250,7 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
     "sys": {
         **_real("sys", "exc_info exit intern _getframe"),
         "argv": ["torchrun"],
+        "orig_argv": ["python", "torchrun"],
         "is_finalizing": lambda: False,
         "maxsize": sys.maxsize,
         "modules": sys.modules,

@@ -179,6 +179,33 @@ def test_a_restart_ends_a_wrappers_trainer_that_has_no_hook_and_leaves_its_pytho
 
 
 @isolated(120)
+def test_a_restart_ends_the_server_of_a_worker_that_has_failed_second_as_torchrun_does():
+    script = """
+        import subprocess, torch.distributed
+        if ROUND > 1:
+            say("restarted"), wait_for("finish"), sys.exit()
+        say("started", child=subprocess.Popen(["/bin/sleep", "100"]).pid)
+        if RANK:
+            wait_for("exit"), os._exit(1)
+        try:
+            raise RuntimeError("[gloo] Connection closed by peer")
+        except RuntimeError:
+            say("cleans up"), wait_for("stopping")
+            raise
+    """
+    job = ScriptJob(C10D, "1", "--nproc-per-node=2", "--max-restarts=1").runs(script, "A")
+    children = {worker["rank"]: worker["child"] for worker in job.hears("started", 2)}
+    job.hears("cleans up")
+    job.touch("exit")
+    job.says("A", "exit code 1")
+    job.touch("stopping")
+    job.hears("restarted", 2)
+    assert (is_alive(children[0]), is_alive(children[1])) == (False, True)
+    job.touch("finish")
+    job.ends(A=0)
+
+
+@isolated(120)
 def test_a_worker_that_waits_for_its_fork_and_its_daemon_still_saves():
     script = """
         warned = []

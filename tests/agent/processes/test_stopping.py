@@ -4,6 +4,8 @@ import logging
 import os
 import re
 import signal
+import socket
+import subprocess
 import sys
 import time
 
@@ -14,7 +16,7 @@ from torch.distributed.elastic.multiprocessing.api import MultiprocessContext
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
-from rallypoint.impl.agent.workers import guard, procfs
+from rallypoint.impl.agent.workers import guard, procfs, relaunch
 from rallypoint.testing.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import isolated
@@ -147,6 +149,17 @@ def test_a_relaunch_lets_a_dead_agents_worker_save_and_then_stops_it():
     job.touch("go")
     job.ends(A2=0)
     assert job.said("relaunched", is_whole=True, is_alone=True)
+
+
+@isolated(120)
+def test_an_upload_is_a_sign_of_a_save_and_the_workers_own_traffic_is_not():
+    sender = "import socket; s = socket.create_connection(('127.0.0.1', PORT)); s.sendall(bytes(1 << 28))"
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        code = sender.replace("PORT", str(server.getsockname()[1]))
+        with subprocess.Popen([sys.executable, "-c", code]) as worker, server.accept()[0]:
+            assert wait_until(lambda: relaunch._read_output([worker.pid])[1] > 1 << 16, 60)
+            assert relaunch._read_output([os.getpid()])[1] == 0
+            worker.kill()
 
 
 @pytest.mark.parametrize(("role", "devices"), [("second", "0"), ("first", "1")], ids=["line", "devices"])
