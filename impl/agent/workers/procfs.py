@@ -95,6 +95,11 @@ def read_stored_bytes(pids: Iterable[int]) -> int:
     return sum(int(_read_fields(pid, "io").get(b"write_bytes", 0)) for pid in pids)
 
 
+def is_in_marked_save(pid: int) -> bool:
+    """Return whether the process is inside ``rallypoint.worker.saving()``, which keeps its own module's file open."""
+    return any(path.endswith("/rallypoint/worker.py") for path in _read_descriptors(pid).values())
+
+
 def list_lineage(pid: int) -> list[Process]:
     """Return this process and its ancestors, as far as they are below the caller."""
     lineage = []

@@ -1,6 +1,6 @@
 """Stops the workers that have outlived the agent of an earlier launch, because they would train beside this one.
 
-Their hooks have ended with that agent, so only their writing shows a save.
+Their hooks have ended with that agent, so only their descriptors and their writing show a save.
 """
 
 from __future__ import annotations
@@ -33,14 +33,19 @@ def stop_orphaned_workers(pids: Sequence[int], *, save_s: float, stop_s: float) 
             watch = OrphanWatch(began_at, _read_output(pids)[0])
             while processes.running and watch.may_save(now := time.monotonic()) and now < began_at + save_s:
                 time.sleep(RATE_INTERVAL_S)
-                watch = follow_orphans(watch, *_read_output(pids), time.monotonic(), is_saving=workers.is_saving())
+                is_saving = workers.is_saving() or any(map(procfs.is_in_marked_save, _list_family(pids)))
+                watch = follow_orphans(watch, *_read_output(pids), time.monotonic(), is_saving=is_saving)
                 processes.wait(0)
             workers.stop(plan_stop_of_orphans(stop_s), None, tuple)
 
 
+def _list_family(pids: Sequence[int]) -> set[int]:
+    return set().union(*procfs.find_descendants(pids).values())
+
+
 def _read_output(pids: Sequence[int]) -> tuple[int, int]:
     """Return the bytes that they and their descendants have stored, and those that they are sending to others."""
-    family = set().union(*procfs.find_descendants(pids).values())
+    family = _list_family(pids)
     connections = [each for some in procfs.read_connections(family).values() for each in some]
     own_ports = {each.local_port for each in connections}  # Their collectives use these.
     unsent_bytes = sum(each.unsent_bytes for each in connections if each.remote_port not in own_ports)

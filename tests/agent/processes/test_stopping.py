@@ -17,6 +17,7 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
 from rallypoint.impl.agent.workers import guard, procfs, relaunch
+from rallypoint.model.agent.workers import saves
 from rallypoint.testing.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import isolated
@@ -149,6 +150,26 @@ def test_a_relaunch_lets_a_dead_agents_worker_save_and_then_stops_it():
     job.touch("go")
     job.ends(A2=0)
     assert job.said("relaunched", is_whole=True, is_alone=True)
+
+
+@isolated(120)
+def test_a_relaunch_waits_for_a_marked_save_that_writes_nothing():
+    script = """
+        from rallypoint.worker import saving
+        if os.path.exists("began"):
+            say("relaunched", is_whole=os.path.exists("whole")), sys.exit()
+        with saving():
+            open("began", "w").close(), say("saving"), wait_for("go"), time.sleep(6), open("whole", "w").close()
+    """
+    job = ScriptJob(C10D, "1").runs(script, "")
+    job.start("A", "--rdzv-id=none")
+    job.hears("saving")
+    kill_agent_and_leave_workers(job, "A")
+    job.start("A2", "--rdzv-id=none", prepare=lambda: setattr(saves, "ORPHAN_PAUSE_S", 1.5))
+    job.says("A2", "of a dead agent")
+    job.touch("go")
+    job.ends(A2=0)
+    assert job.said("relaunched", is_whole=True)
 
 
 @isolated(120)
