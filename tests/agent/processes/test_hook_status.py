@@ -78,7 +78,8 @@ def fail(kinds, text):
     finally:
         raise getattr(__builtins__, kinds[0])(str(text))
 api = module("rallypoint.worker")
-exec(open({WORKER_API!r}).read(), vars(api))
+api.__file__ = {WORKER_API!r}
+exec(open(api.__file__).read(), vars(api))
 """
 SCENES = """
 for number, (groups, pending, unrecorded, place, phase, errors) in enumerate(scenes):
