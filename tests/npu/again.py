@@ -13,13 +13,13 @@ def main() -> None:
     import torch
     import torch.distributed as dist
 
-    from rallypoint.npu.worker import select_device
+    from rallypoint.testing.devices.kinds import NPU
 
     killed = Path("killed")
     if killed.exists():
         return worker.main()
     rank = int(os.environ["RANK"])
-    select_device(rank)
+    NPU.select(rank)
     dist.init_process_group("hccl")
     dist.all_reduce(torch.ones(1, device="npu"))
     if rank == 1:

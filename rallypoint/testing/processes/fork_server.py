@@ -19,12 +19,17 @@ from multiprocessing.reduction import recv_handle, send_handle
 from typing import Any
 
 from rallypoint.model.errors import UnusableError
+from rallypoint.testing.devices.kinds import kind_of
 from rallypoint.testing.processes.child import FORK, ChildError, fork, spawn
 from rallypoint.testing.processes.imports import lasting_objects
 
 IMPORT_TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 20.0
-PRELOADED = ("rallypoint.impl.dynamic_rendezvous", "rallypoint.impl.etcd_rendezvous")
+PRELOADED = (
+    "rallypoint.impl.dynamic_rendezvous",
+    "rallypoint.impl.etcd_rendezvous",
+    "rallypoint.testing.devices.worker",
+)
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "OPENBLAS_NUM_THREADS": "1",
@@ -38,7 +43,7 @@ ENVIRONMENT = {
 class ForkServer:
     """Forks and reaps node processes until it is closed. ``threads`` counts the threads of its own process.
 
-    The nodes get this ``environment``, and form their groups on this ``device``, which is "cpu" or "npu".
+    The nodes get this ``environment``, and form their groups on this ``device``, which is a name in ``DEVICE_KINDS``.
     """
 
     def __init__(self, device: str = "cpu", environment: Mapping[str, str] = os.environ) -> None:
@@ -89,9 +94,7 @@ def serve(control: Connection, device: str) -> None:
     with lasting_objects():
         for module in PRELOADED:
             import_module(module)
-        from rallypoint.npu.worker import prepare
-
-    prepare(device)
+    kind_of(device).prepare()
     nodes: dict[int | None, BaseProcess] = {}
     try:
         control.send(_count_threads())
