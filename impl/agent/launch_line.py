@@ -12,14 +12,11 @@ import re
 import sys
 import traceback
 from collections.abc import Iterable, Sequence
-from itertools import pairwise
 from types import FrameType
 from typing import NamedTuple
 
 DEFAULT_MASTER = ("127.0.0.1", 29500)
 MAX_PORT = 65535
-FLAGS = ("-m", "--module", "--no-python", "--run-path", "--standalone", "--virtual-local-rank")
-"""The options of torchrun that take no value."""
 
 
 class LaunchLine(NamedTuple):
@@ -69,15 +66,6 @@ def read_option(option: str, words: Sequence[str]) -> list[str]:
     variable = os.environ.get(f"PET_{option.upper().replace('-', '_')}")
     on_line = re.findall(rf"\0--{option.replace('-', '[-_]')}[=\0]([^\0]*)", "\0".join(map(str, words)))
     return on_line if variable is None else [variable, *on_line]
-
-
-def cut_before_script(words: Sequence[str]) -> Sequence[str]:
-    """Return torchrun's own part of a command line that it has not parsed yet."""
-    for index, (option, word) in enumerate(pairwise(words), 1):
-        is_value = option.startswith("-") and "=" not in option and option.replace("_", "-") not in FLAGS
-        if word.endswith(".py") or not (is_value or word.startswith("-")):
-            return words[:index]
-    return words
 
 
 def is_given(option: str, args: argparse.Namespace) -> bool:

@@ -1,4 +1,4 @@
-"""Points out the mistakes in a launch line, at the start of torchrun. It imports no torch.
+"""Points out the mistakes in a launch line, at the start of torchrun.
 
 torchrun itself rejects some lines, and those get a sentence in place of its traceback. The others get a warning and
 not an error, because each works in some rare setting: a script may appear later, or another job may bring nodes.
@@ -7,6 +7,7 @@ not an error, because each works in some rare setting: a script may appear later
 from __future__ import annotations
 
 import importlib.util
+import logging
 import os
 import re
 import shutil
@@ -19,9 +20,17 @@ from contextlib import suppress
 from importlib.machinery import PathFinder
 from types import TracebackType
 
-from rallypoint.impl.agent.launch_line import find_arguments, is_given, read_option
+from torch.distributed.elastic.rendezvous.api import (
+    RendezvousHandler,
+    RendezvousParameters,
+    rendezvous_handler_registry,
+)
+
+from rallypoint.impl.agent.launch_line import find_arguments, is_given, read_option, torchrun_arguments
 from rallypoint.impl.core.options import BACKENDS, Options, redacted
 from rallypoint.model.text import count_nodes, is_number
+
+logger = logging.getLogger(__name__)
 
 _CHECKING_FUNCTIONS = (
     ("torch.distributed.run", "config_from_args"),
@@ -42,9 +51,11 @@ def explain_rejections() -> None:
         frames = [frame for frame, _ in traceback.walk_tb(stack)]
         functions = {(getattr(it.f_globals.get("__spec__"), "name", ""), it.f_code.co_name) for it in frames}
         args = find_arguments(frames) if isinstance(value, Exception) else None
-        if args and args.rdzv_backend.startswith("rallypoint") and "is not registered" in str(value):
+        if args is None or not args.rdzv_backend.startswith("rallypoint"):
+            previous(kind, value, stack)
+        elif "is not registered" in str(value):
             print(f"--rdzv-backend={args.rdzv_backend}: choose one of {', '.join(_BACKEND_NAMES)}", file=sys.stderr)
-        elif args and not functions.isdisjoint(_CHECKING_FUNCTIONS):
+        elif not functions.isdisjoint(_CHECKING_FUNCTIONS):
             line = f"torchrun cannot use its options: {value}"
             with suppress(*_FOREIGN_ARGUMENTS):
                 line = next(_find_invalid_values(args), line)
@@ -54,6 +65,31 @@ def explain_rejections() -> None:
 
     if os.environ.get("LOGLEVEL") != "DEBUG":
         sys.excepthook = show
+
+
+def warn_if_replaced(choice: str) -> None:
+    """Warn when a handler of another backend is created, although the launch line or its variables name ours."""
+    create = rendezvous_handler_registry.create_handler
+
+    def warn_and_create(params: RendezvousParameters) -> RendezvousHandler:
+        if not params.backend.startswith("rallypoint"):
+            cause = _explain_replacement(torchrun_arguments(), params.backend)
+            logger.warning("this job runs without rallypoint, although it names %s: %s", choice, cause)
+        return create(params)
+
+    vars(rendezvous_handler_registry)["create_handler"] = warn_and_create
+
+
+def _explain_replacement(args: Namespace | None, backend: str) -> str:
+    if getattr(args, "standalone", False):
+        return (
+            f"standalone mode always uses PyTorch's {backend}. Leave out --standalone and PET_STANDALONE, "
+            "and give --rdzv-endpoint to a front end that turns this mode on without one, as torchtune does"
+        )
+    return (
+        f"its backend is {backend}. torchrun takes the last --rdzv-backend before the script's name. "
+        "If a front end adds that option, give it our backend there, or call torchrun yourself"
+    )
 
 
 def _find_invalid_values(args: Namespace) -> Iterator[str]:

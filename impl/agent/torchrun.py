@@ -13,7 +13,6 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 if TYPE_CHECKING:
@@ -93,23 +92,13 @@ def _watch_launch_line() -> None:
         return
     if not any("rallypoint" in str(word) for word in (*sys.argv[1:], os.environ.get("PET_RDZV_BACKEND"))):
         return
-    from rallypoint.impl.agent.launch_line import cut_before_script, read_option
+    from rallypoint.impl.agent.launch_line import read_option
 
-    backend = "".join(read_option("rdzv-backend", sys.argv)[-1:])
-    *earlier, last = read_option("rdzv-backend", cut_before_script(sys.argv)) or [""]
-    if not last.startswith("rallypoint") and (ours := [it for it in earlier if it.startswith("rallypoint")]):
-        logger.warning(
-            "this job runs without rallypoint, because --rdzv-backend=%s replaces your choice of %s. If a front end "
-            "adds that option, give it our backend there, or call torchrun yourself",
-            last,
-            ours[-1],
-        )
-    if backend.startswith("rallypoint"):
-        from rallypoint.impl.agent.mistakes import explain_rejections
+    if ours := [name for name in read_option("rdzv-backend", sys.argv) if name.startswith("rallypoint")]:
+        from rallypoint.impl.agent.mistakes import explain_rejections, warn_if_replaced
 
         explain_rejections()
-        if "--standalone" in takewhile(lambda word: not word.endswith(".py"), sys.orig_argv):
-            logger.warning("--standalone replaces the backend %s by PyTorch's c10d. Leave it out to use ours", backend)
+        warn_if_replaced(ours[-1])
 
 
 def _explaining_errors(create: Creator, backend: str) -> Creator:

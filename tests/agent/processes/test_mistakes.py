@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from torch.distributed import run
+from torch.distributed.elastic.rendezvous import rendezvous_handler_registry as registry
 from torch.distributed.elastic.rendezvous.utils import _parse_rendezvous_config
 
 from rallypoint.impl.agent import torchrun
@@ -31,6 +32,7 @@ def type_line(tmp_path, monkeypatch):
         monkeypatch.delenv(name)
     monkeypatch.delenv("RANK_TABLE_FILE", raising=False)
     monkeypatch.setattr(sys, "excepthook", lambda *_: print("traceback", file=sys.stderr))
+    monkeypatch.setattr(registry, "create_handler", registry.create_handler)
 
     def parse(line):
         words = shlex.split(line)
@@ -148,27 +150,29 @@ def test_every_conf_that_pytorch_cannot_parse_is_explained(conf):
         assert list(_find_invalid_values(args)) == []
 
 
-@pytest.mark.parametrize(("line", "is_lost"), [("--standalone train.py", True), ("train.py --standalone", False)])
-def test_a_backend_that_standalone_replaces_is_pointed_out(line, is_lost, type_line, caplog):
-    type_line(line)
-    torchrun.rallypoint()
-    assert ("--standalone" in caplog.text) == is_lost
-
-
 @pytest.mark.parametrize(
-    ("variable", "line", "is_lost"),
+    ("variables", "line", "says"),
     [
-        ("rallypoint-c10d", "--rdzv-backend c10d train.py", True),
-        ("", "--rdzv-backend=rallypoint-c10d --rdzv_backend c10d train.py", True),
-        ("c10d", "--rdzv-backend=rallypoint-c10d train.py", False),
-        ("rallypoint-c10d", "--rdzv-backend=rallypoint-etcd3 train.py", False),
-        ("rallypoint-c10d", "train.py --rdzv-backend=c10d", False),
-        ("", "--rdzv-backend=rallypoint-c10d -m train --rdzv_backend static", False),
-        ("", "--rdzv-backend=static --rdzv-backend=c10d train.py", False),
+        ("", "--rdzv-backend=rallypoint-c10d --standalone train.py", "standalone mode"),
+        ("PET_STANDALONE=1", "--rdzv-backend=rallypoint-c10d train.py", "standalone mode"),
+        ("PET_RDZV_BACKEND=rallypoint", "--standalone -m train", "standalone mode"),
+        ("PET_RDZV_BACKEND=rallypoint-c10d", "--rdzv-backend c10d train.py", "the last --rdzv-backend"),
+        ("", "--rdzv-backend=rallypoint-c10d --rdzv_backend static train.py", "the last --rdzv-backend"),
+        ("", "train.py --rdzv-backend=rallypoint-c10d", "before the script's name"),
+        ("", "--rdzv-backend=rallypoint-c10d train.py --standalone", ""),
+        ("PET_RDZV_BACKEND=c10d", "--rdzv-backend=rallypoint-c10d train.py", ""),
+        ("PET_RDZV_BACKEND=rallypoint-c10d", "--rdzv-backend=rallypoint-etcd3 train.py", ""),
+        ("PET_RDZV_BACKEND=rallypoint-c10d", "train.py --rdzv-backend=c10d", ""),
+        ("", "--rdzv-backend=rallypoint-c10d -m train --rdzv_backend static", ""),
+        ("", "--rdzv-backend=static --rdzv-backend=c10d rallypoint.py", ""),
     ],
 )
-def test_a_backend_that_a_front_end_replaces_is_pointed_out(variable, line, is_lost, type_line, monkeypatch, caplog):
-    monkeypatch.setenv("PET_RDZV_BACKEND", variable)
-    monkeypatch.setattr(sys, "argv", ["/lib/torch/distributed/run.py", *line.split()])
+def test_a_job_that_names_our_backend_gets_it_or_a_warning(variables, line, says, type_line, monkeypatch, caplog):
+    type_line(f"{variables} train.py")
+    monkeypatch.setattr(sys, "argv", ["launch.py", *line.split()])
+    monkeypatch.setattr(registry, "create_handler", mock.Mock(side_effect=SystemExit))
     torchrun.rallypoint()
-    assert ("without rallypoint" in caplog.text) == is_lost
+    with mock.patch.dict(os.environ), pytest.raises(SystemExit):
+        run.run(run.parse_args(None))
+    assert ("without rallypoint" in caplog.text) == bool(says)
+    assert says in caplog.text
