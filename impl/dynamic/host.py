@@ -11,6 +11,7 @@ from torch.distributed.elastic.rendezvous import RendezvousStateError
 
 from rallypoint.impl.core.addresses import is_this_host
 from rallypoint.impl.core.retry import RETRY_PAUSE_S
+from rallypoint.impl.dynamic.forwarding import is_forwarded_here
 from rallypoint.impl.dynamic.shared_state import SharedState
 from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, serve
 from rallypoint.model.errors import Unavailable
@@ -22,10 +23,15 @@ class TcpStoreBackend:
     """The state of a run in the TCPStore at an endpoint. With ``is_host`` this process serves it if nobody else does.
 
     ``connection`` is for the state and the heartbeats, and ``rounds`` for who waits for keys.
+    With ``may_be_forwarded``, the node also hosts the store if the endpoint turns out to be forwarded to it.
     """
 
-    def __init__(self, host: str, port: int, run_id: str, timeout: float, *, is_host: bool | None) -> None:
+    def __init__(
+        self, host: str, port: int, run_id: str, timeout: float, *, is_host: bool | None, may_be_forwarded: bool = False
+    ) -> None:
         self._is_host = is_host
+        self._may_be_forwarded = may_be_forwarded
+        self.has_answered = False
         self._key = f"torch.rendezvous.{run_id}"
         self._server: TCPStore | None = None
         self.connection = TcpStore(host, port, timedelta(seconds=timeout))
@@ -65,12 +71,20 @@ class TcpStoreBackend:
     ) -> tuple[bytes, bytes] | None:
         try:
             text = self.connection.compare_set(self._key, expected, desired, pulse=bell, also_set=heartbeat)
+            self.has_answered = True
             return None if text == NO_STATE else (b64decode(text), text)
-        except DistNetworkError:
+        except DistNetworkError as error:
+            if isinstance(error.__cause__, ConnectionError) and self._is_forwarded_here():
+                self._is_host = True
             self.serve_if_host()
             raise
         except ValueError as error:
             raise RendezvousStateError(f"the key {self._key} holds no state: name another --rdzv-id") from error
+
+    def _is_forwarded_here(self) -> bool:
+        if not self._may_be_forwarded or self.has_answered or self._is_host is not None or self.may_host():
+            return False
+        return is_forwarded_here(self.connection.host, self.connection.port)
 
     def check_endpoint(self) -> None:
         """Raises Unavailable if something listens at the endpoint that is not a TCPStore."""
@@ -96,11 +110,11 @@ class TcpStoreBackend:
             time.sleep(RETRY_PAUSE_S)
 
     def _may_hold_closed_run(self) -> bool:
-        """Only an answer, or a refused connection, shows that it does not."""
+        """Only an answer, or a connection that nobody takes, shows that it does not."""
         try:
             return self._is_run_closed()
         except DistNetworkError as error:
-            return not isinstance(error.__cause__, ConnectionRefusedError)
+            return not isinstance(error.__cause__, ConnectionRefusedError | ConnectionAbortedError)
 
     def _is_run_closed(self) -> bool:
         found = self.get_state()

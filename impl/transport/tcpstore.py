@@ -63,6 +63,7 @@ class Query(IntEnum):
 
 ECHO = 0x52414C4C
 PING = struct.pack("=BI", Query.PING, ECHO)  # follows the requests that have no answer
+GREETING = struct.pack("=I", VALIDATION_MAGIC) + PING  # the body of a connection's first request
 
 
 QueueEmptyError: type[Exception] = getattr(dist, "QueueEmptyError", DistStoreError)
@@ -116,7 +117,7 @@ class _Connection:
         self.is_waiting = False
         self._proof = ""
         self._greeted = False
-        self.send(Query.VALIDATE, struct.pack("=I", VALIDATION_MAGIC) + PING)
+        self.send(Query.VALIDATE, GREETING)
 
     def is_usable(self, query: Query, patience: float) -> bool:
         """False if the peer has closed this idle connection, or has owed a reply for ``patience`` seconds.
@@ -146,8 +147,8 @@ class _Connection:
         if not self._greeted:
             try:
                 self.pong()
-            except ConnectionError as error:
-                raise self._not_a_store_error() from error
+            except ConnectionError as error:  # A proxy does that while nothing listens behind it.
+                raise ConnectionAbortedError("the connection was closed before any answer") from error
             self._greeted = True
         elif self.late_since is not None:
             marker, tail = os.urandom(4), b""
@@ -562,4 +563,6 @@ def serve(port: int) -> TCPStore | None:
     except DistError as error:
         if "EADDRINUSE" in str(error):
             return None
-        raise UnusableError(f"no store can be served: {error}", f"port {port}", "name a free port") from error
+        raise UnusableError(
+            f"no store can be served: {error}", f"port {port}", "check this user's rights and limits"
+        ) from error

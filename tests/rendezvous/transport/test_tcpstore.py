@@ -108,10 +108,10 @@ def test_a_server_that_is_no_tcpstore_is_a_network_error(answer: Callable[[socke
                 answer(server.accept()[0])
 
         threading.Thread(target=listen, daemon=True).start()
-        said = "has not answered for" if answer is keep_silent else "does not answer as c10d's TCPStore"
-        with pytest.raises(dist.DistNetworkError, match=said) as caught:
+        said = {keep_silent: "has not answered for", hang_up: "cannot be reached", speak_http: "as c10d's TCPStore"}
+        with pytest.raises(dist.DistNetworkError, match=said[answer]) as caught:
             TcpStore("127.0.0.1", PORT).get("k")
-        assert isinstance(caught.value, NotAStoreError) == (answer is not keep_silent)
+        assert isinstance(caught.value, NotAStoreError) == (answer is speak_http), "a proxy hangs up for a late store"
 
 
 @pytest.mark.ci
