@@ -2,6 +2,7 @@
 
 There are no containers. The test takes the part of the kubelet: it runs a pod's command as a process, or only reports
 that it has ended. KUBERNETES_BIN names the folder of kube-apiserver and kube-controller-manager, unless it is on PATH.
+The controllers of JobSet and Kubeflow Trainer do not run: ``expand`` creates the Job as their sources do.
 """
 
 import json
@@ -25,7 +26,7 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
-MANIFESTS = sorted((Path(__file__).parents[3] / "examples/kubernetes").glob("*.yaml"))
+FOLDER = Path(__file__).parents[3] / "examples/kubernetes"
 SERVER = "https://localhost:6443"  # in the test's own network
 PODS = "/api/v1/namespaces/default/pods"
 JOB = "/apis/batch/v1/namespaces/default/jobs/train"
@@ -46,10 +47,35 @@ def wait_for(what, seconds=120):
     return found
 
 
-class Cluster:
-    """A control plane with the manifests applied. Its processes end with the isolated network."""
+def read(*names):
+    return [manifest for name in names for manifest in yaml.safe_load_all((FOLDER / f"{name}.yaml").read_text())]
 
-    def __init__(self, programs, tls):
+
+def expand(manifests):
+    """Return the Job that an operator creates for each attempt of a JobSet, or of a runtime with its TrainJob."""
+    spec = manifests[0]["spec"]
+    [replicated] = spec.get("template", manifests[0])["spec"]["replicatedJobs"]
+    job = replicated["template"]["spec"]
+    if trainer := manifests[-1]["spec"].get("trainer"):
+        job["parallelism"] = job["completions"] = trainer["numNodes"]
+        [container] = job["template"]["spec"]["containers"]
+        container |= {name: trainer[name] for name in ("image", "command", "args")}
+        index = {"fieldRef": {"fieldPath": "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
+        container["env"] += [
+            {"name": "PET_NNODES", "value": str(trainer["numNodes"])},
+            {"name": "PET_NPROC_PER_NODE", "value": str(trainer["numProcPerNode"])},
+            {"name": "PET_NODE_RANK", "valueFrom": index},
+            {"name": "PET_MASTER_ADDR", "value": "train-node-0-0.train"},
+            {"name": "PET_MASTER_PORT", "value": "29500"},
+        ]
+    return {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "train"}, "spec": job}
+
+
+class Cluster:
+    """A control plane with these manifests applied. Its processes end with the isolated network."""
+
+    def __init__(self, programs, tls, manifests):
+        self.running = []
         os.chdir(os.environ["TMPDIR"])
         self.token = secrets.token_hex(16)
         trust = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=tls / "ca.pem"))
@@ -80,10 +106,14 @@ class Cluster:
             "--secure-port=0",
         )
         self._start(programs / "kube-controller-manager", *options)
-        for manifest in (manifest for file in MANIFESTS for manifest in yaml.safe_load_all(file.read_text())):
-            group = "api/v1" if manifest["apiVersion"] == "v1" else f"apis/{manifest['apiVersion']}"
-            path = f"/{group}/namespaces/default/{manifest['kind'].lower()}s?fieldValidation=Strict"
-            self.request("POST", path, manifest)
+        for manifest in manifests:
+            self.create(manifest)
+
+    def create(self, manifest):
+        group = "api/v1" if manifest["apiVersion"] == "v1" else f"apis/{manifest['apiVersion']}"
+        self.request(
+            "POST", f"/{group}/namespaces/default/{manifest['kind'].lower()}s?fieldValidation=Strict", manifest
+        )
 
     def _start(self, program, *options):
         with open(f"{program.name}.log", "w") as log:
@@ -114,6 +144,20 @@ class Cluster:
             self.request("POST", f"{PODS}/{name_of(pod)}/binding", binding)
             self._report(pod, "Running", {"running": {"startedAt": LONG_AGO}})
         return pods
+
+    def run_kubelet(self):
+        """Run the new pods, report those that have ended, and return the Job's outcome."""
+        self.running += [(pod, run_pod(pod, self.etcd.get_endpoint())) for pod in self.start_pods()]
+        for pod, process in list(self.running):
+            if (code := process.poll()) is not None:
+                self.report_exit(pod, code if code >= 0 else 128 - code)
+                self.running.remove((pod, process))
+        return self.outcome()
+
+    def trains(self, size, without=None):
+        self.run_kubelet()
+        logs = [Path(f"{name_of(pod)}.log").read_text() for pod, process in self.running if process is not without]
+        return len(logs) == size and all(f"training on {size}" in log for log in logs)
 
     def evict(self, pod):
         """Do what ``kubectl drain`` does."""
@@ -149,7 +193,7 @@ def programs():
 
 @isolated(600)
 def test_evictions_are_free_and_a_failed_training_fails_the_job(programs, tls_files):
-    cluster = Cluster(programs, tls_files)
+    cluster = Cluster(programs, tls_files, read("etcd", "job"))
     wait_for(lambda: cluster.request("GET", f"{PODS}?labelSelector=app%3Detcd")["items"])
     evictions = 0
     while evictions < 20:
@@ -169,13 +213,19 @@ def test_evictions_are_free_and_a_failed_training_fails_the_job(programs, tls_fi
     assert wait_for(fail_all_pods) == "Failed"
 
 
+def value_of(variable, pod):
+    if "value" in variable:
+        return variable["value"]
+    kind, name = re.fullmatch(r"metadata\.(\w+)\['(.+)'\]", variable["valueFrom"]["fieldRef"]["fieldPath"]).groups()
+    return pod["metadata"][kind][name]
+
+
 def run_pod(pod, endpoint):
     """Start the command of a pod, with ``endpoint`` in place of the etcd service."""
     [container] = pod["spec"]["containers"]
-    variables = {}
-    for variable in container["env"]:
-        label = re.fullmatch(r"metadata\.labels\['(.+)'\]", variable["valueFrom"]["fieldRef"]["fieldPath"])[1]
-        variables[variable["name"]] = pod["metadata"]["labels"][label]
+    variables = {
+        variable["name"]: value_of(variable, pod).replace("etcd:2379", endpoint) for variable in container["env"]
+    }
     words = [
         re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], it) for it in container["command"] + container["args"]
     ]
@@ -185,12 +235,12 @@ def run_pod(pod, endpoint):
         return subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | variables, start_new_session=True)
 
 
+@pytest.mark.parametrize("job", [read("job")[-1], expand(read("operators/jobset")[1:])], ids=["job", "jobset"])
 @isolated(300)
-def test_a_pod_that_starts_after_the_success_does_not_fail_the_job():
+def test_a_pod_that_starts_after_the_success_does_not_fail_the_job(job):
     os.chdir(os.environ["TMPDIR"])
     Path("examples").mkdir()
     Path("examples/train.py").write_text("print('training')")
-    *_, job = yaml.safe_load_all(MANIFESTS[-1].read_text())
     pod = job["spec"]["template"] | {"metadata": {"name": "pod", "labels": {"batch.kubernetes.io/controller-uid": "1"}}}
     arguments = pod["spec"]["containers"][0]["args"]
     arguments[arguments.index("--nnodes=2:4")] = "--nnodes=1"
@@ -202,40 +252,49 @@ def test_a_pod_that_starts_after_the_success_does_not_fail_the_job():
 
 @isolated(800)
 def test_real_agents_survive_an_eviction_and_a_killed_pod_and_complete_the_job(programs, tls_files):
-    cluster = Cluster(programs, tls_files)
+    cluster = Cluster(programs, tls_files, read("etcd", "job"))
     Path("examples").mkdir()
     Path("examples/train.py").write_text(TRAINING)
-    running = []
-
-    def run_kubelet():
-        running.extend((pod, run_pod(pod, cluster.etcd.get_endpoint())) for pod in cluster.start_pods())
-        for pod, process in list(running):
-            if (code := process.poll()) is not None:
-                cluster.report_exit(pod, code if code >= 0 else 128 - code)
-                running.remove((pod, process))
-
-    def four_pods_train_without(lost_process):
-        run_kubelet()
-        logs = [Path(f"{name_of(pod)}.log").read_text() for pod, process in running if process is not lost_process]
-        return len(logs) == 4 and all("training on 4" in log for log in logs)
-
-    wait_for(lambda: four_pods_train_without(None), 240)
-    pod, evicted = running[0]
+    wait_for(lambda: cluster.trains(4), 240)
+    pod, evicted = cluster.running[0]
     cluster.evict(pod)
     evicted.terminate()
-    wait_for(lambda: four_pods_train_without(evicted), 240)
-    _, killed = running[0]
+    wait_for(lambda: cluster.trains(4, without=evicted), 240)
+    _, killed = cluster.running[0]
     os.killpg(killed.pid, signal.SIGKILL)
-    wait_for(lambda: four_pods_train_without(killed), 240)
+    wait_for(lambda: cluster.trains(4, without=killed), 240)
     Path("finish").touch()
-    assert wait_for(lambda: run_kubelet() or cluster.outcome()) == "Complete"
+    assert wait_for(cluster.run_kubelet) == "Complete"
     assert cluster.request("GET", JOB)["status"]["failed"] == 1, "only the killed pod counts"
+
+
+@pytest.mark.parametrize("name", ["jobset", "trainjob"])
+@isolated(1200)
+def test_under_an_operator_a_lost_pod_is_replaced_and_a_failed_job_restarts(name, programs, tls_files):
+    claim, *manifests = read(f"operators/{name}")
+    job = expand(manifests)
+    cluster, size = Cluster(programs, tls_files, [claim, job]), job["spec"]["completions"]
+    Path("examples").mkdir()
+    Path("examples/train.py").write_text(f"{TRAINING}raise SystemExit(pathlib.Path('fail').exists())")
+    wait_for(lambda: cluster.trains(size), 240)
+    (_, killed), *others = cluster.running
+    os.killpg(killed.pid, signal.SIGKILL)
+    wait_for(lambda: cluster.trains(size, without=killed), 240)
+    assert all(process.poll() is None for _, process in others)
+
+    Path("fail").touch()
+    Path("finish").touch()
+    assert wait_for(cluster.run_kubelet, 240) == "Failed"
+    Path("fail").unlink()
+    cluster.request("DELETE", f"{JOB}?propagationPolicy=Background")
+    cluster.create(job)
+    assert wait_for(cluster.run_kubelet, 240) == "Complete"
 
 
 @pytest.mark.slow
 @isolated(800)
 def test_real_agents_whose_training_fails_for_good_are_not_replaced(programs, tls_files):
-    cluster = Cluster(programs, tls_files)
+    cluster = Cluster(programs, tls_files, read("etcd", "job"))
     Path("examples").mkdir()
     Path("examples/train.py").write_text("raise SystemExit(3)")
     pods = []

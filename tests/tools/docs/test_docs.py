@@ -40,7 +40,7 @@ ROOT = Path(__file__).resolve().parents[3]
 BIN = Path(sys.executable).parent
 FOLDERS = (".", "docs/**", "spec/**", "model/**", "tla", "rallypoint/[nt]*/**", "tests", "benchmarks", "examples/*")
 PAGES = sorted(page for folder in FOLDERS for page in ROOT.glob(f"{folder}/*.md"))
-MANIFESTS = sorted((ROOT / "examples/kubernetes").glob("*.yaml"))
+MANIFESTS = sorted((ROOT / "examples/kubernetes").rglob("*.yaml"))
 HERE = "localhost:2379"  # where the pages have their etcd
 CONFIGS = {config.name: config for config in load_manifest()}
 
