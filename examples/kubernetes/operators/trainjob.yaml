@@ -33,7 +33,7 @@ spec:
               podFailurePolicy:
                 rules:
                   - action: Ignore
-                    onPodConditions: [{type: DisruptionTarget}]
+                    onPodConditions: [{type: DisruptionTarget, status: "True"}]
                   - action: FailIndex  # This attempt has failed, so a new pod could not join it.
                     onExitCodes: {containerName: node, operator: In, values: [64]}
               template:

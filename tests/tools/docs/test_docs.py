@@ -321,9 +321,11 @@ def containers(value: object) -> Iterator[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("file", MANIFESTS, ids=lambda file: file.name)
-def test_each_kubernetes_manifest_is_valid(file: Path) -> None:
+def test_each_kubernetes_manifest_is_valid(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its commands pass their programs' parsers. tests/agent/hosts/test_kubernetes.py gives it to a real API server."""
     manifests = list(yaml.safe_load_all(file.read_text()))
+    for name, value in re.findall(r'name: (PET_\w+), value: "?([^"}]+)', file.read_text()):
+        monkeypatch.setenv(name, value)
     for manifest in manifests:
         assert {"apiVersion", "kind", "metadata", "spec"} <= manifest.keys()
         for container in containers(manifest):
