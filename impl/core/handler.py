@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from torch._C._distributed_c10d import Store
 from torch.distributed import DistError
@@ -128,12 +128,10 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
                 self.run_id,
                 ", ".join(ignored),
             )
-        self.rendezvous.prepare_worker_store(self.local_addr, agent_store=self._agent_store, ports=self.options.ports)
-        return self._join(timeout)
+        return self._join(timeout, agent_store=self._agent_store, ports=self.options.ports)
 
     def rejoin(self, timeout: float) -> RendezvousInfo:
         """Join the next round for workers that keep running, and so need no new store."""
-        self.rendezvous.prepare_worker_store(self.local_addr)
         return self._join(timeout)
 
     def is_closed(self) -> bool:
@@ -294,7 +292,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
 
         return retry_during_outage(ask, run.closing_timeout, run.where)
 
-    def _join(self, timeout: float | None) -> RendezvousInfo:
+    def _join(self, timeout: float | None, **worker_store: Any) -> RendezvousInfo:
         """Join a round. If the caller gets no rank, as after Ctrl-C, the others must not count on this node.
 
         The join is announced before it looks for a departure, and a departure before it looks for a join. So at least
@@ -304,6 +302,8 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         try:
             if self._has_left or self._is_shut_down:
                 raise departure_error(self.run_id)
+            self.has_joined = False
+            self.rendezvous.prepare_worker_store(self.local_addr, **worker_store)
             info = self._become_member(timeout)
             if self.rendezvous.interruption.is_set():
                 raise departure_error(self.run_id)
@@ -319,7 +319,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
             join.ended.set()
 
     def _become_member(self, timeout: float | None) -> RendezvousInfo:
-        started, self.has_joined = time.monotonic(), False
+        started = time.monotonic()
         with self._failures_recorded("next_rendezvous"):
             self._record_event("next_rendezvous", f"joining run {self.run_id!r}")
             version, rank, world_size = self.rendezvous.rendezvous_barrier(timeout)

@@ -16,9 +16,10 @@ from typing import Any
 
 import pytest
 import torch.distributed as dist
-from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousParameters
+from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousParameters, RendezvousTimeoutError
 
 from rallypoint.defects.stage import wait_until
+from rallypoint.impl.core import worker_store
 from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.dynamic_rendezvous import create_c10d_handler, create_etcd_v2_handler
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
@@ -108,6 +109,33 @@ def test_a_standby_that_is_shut_down_ends_no_round(node: Node, pool: ThreadPoolE
     assert isinstance(waiting.exception(1), RendezvousClosedError)
     assert wait_until(lambda: not member.num_nodes_waiting(), 30)
     assert not member.is_closed()
+
+
+def test_a_newcomer_that_is_shut_down_while_it_looks_up_its_address_leaves_the_run_open(
+    node: Node, pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    member, newcomer, is_looking = node(1, 2), node(1, 2), threading.Event()
+    member.next_rendezvous()
+
+    def look_up(*_: str) -> str:
+        is_looking.set()
+        wait_until(lambda: newcomer.rendezvous.interruption.is_set() or member.is_closed(), 30)
+        return "127.0.0.1"
+
+    monkeypatch.setattr(worker_store, "own_address", look_up)
+    newcomer.local_addr = None
+    joining = pool.submit(newcomer.next_rendezvous)
+    assert is_looking.wait(30)
+    newcomer.shutdown()
+    assert isinstance(joining.exception(30), RendezvousClosedError)
+    assert not node(1, 2).is_closed()
+
+
+def test_a_join_that_times_out_on_a_full_etcd_says_so() -> None:
+    with EtcdServer(extra_args=["--quota-backend-bytes=16384"]) as server:
+        handler = create_etcd3_handler(RendezvousParameters("etcd3", server.get_endpoint(), "job", 1, 1, "127.0.0.1"))
+        with pytest.raises(RendezvousTimeoutError, match="full"):
+            handler.next_rendezvous(timeout=3)
 
 
 def test_a_signal_handler_can_end_the_wait_of_its_own_thread(node: Node, pool: ThreadPoolExecutor) -> None:
