@@ -20,14 +20,16 @@ MAX_PORT = 65535
 
 
 class LaunchLine(NamedTuple):
-    """The options that the user has given. ``master`` is "HOST:PORT" if either of the two was given."""
+    """The options that the user has given. ``master`` is "HOST:PORT" if the line can be one of ``static``."""
 
     master: str = ""
     master_port: int | None = None
     node_rank: int | None = None
+    is_master: bool = False
+    """Whether the job has a fixed size, and this is its only node or one with ``--node-rank=0``."""
 
 
-def read_launch_line() -> LaunchLine:
+def read_launch_line(min_nodes: int, max_nodes: int) -> LaunchLine:
     """Return the options of the torchrun that calls this. They are all unset under any other launcher."""
     args = torchrun_arguments()
     if args is None:
@@ -36,12 +38,15 @@ def read_launch_line() -> LaunchLine:
     if not 0 <= port <= MAX_PORT:
         raise ValueError(f"--master-port={port}: it must be a port from 0 to {MAX_PORT}")
     has_port = port != DEFAULT_MASTER[1] or is_given("master-port", args)
-    has_master = host != DEFAULT_MASTER[0] or has_port
+    has_master = host != DEFAULT_MASTER[0] or has_port or min_nodes == max_nodes
     # Beside an endpoint PyTorch ignores the rank, so working scripts give 0 to all nodes. A vacant 0 is filled anyway.
     has_rank = args.node_rank != 0 or (not args.rdzv_endpoint and is_given("node-rank", args))
     if ":" in host and not host.startswith("["):
         host = f"[{host}]"
-    return LaunchLine(f"{host}:{port}" * has_master, port if has_port else None, args.node_rank if has_rank else None)
+    # With a balancer in front of its nodes, any other job could get two stores, and so two groups.
+    is_master = min_nodes == max_nodes and args.node_rank == 0 and (max_nodes == 1 or is_given("node-rank", args))
+    master, rank = f"{host}:{port}" * has_master, args.node_rank if has_rank else None
+    return LaunchLine(master, port if has_port else None, rank, is_master)
 
 
 def is_under_torchrun() -> bool:

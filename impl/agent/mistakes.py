@@ -83,8 +83,8 @@ def warn_if_replaced(choice: str) -> None:
 def _explain_replacement(args: Namespace | None, backend: str) -> str:
     if getattr(args, "standalone", False):
         return (
-            f"standalone mode always uses PyTorch's {backend}. Leave out --standalone and PET_STANDALONE, "
-            "and give --rdzv-endpoint to a front end that turns this mode on without one, as torchtune does"
+            f"standalone mode always uses PyTorch's {backend}. Leave out --standalone and PET_STANDALONE. "
+            "torchtune turns this mode on without --rdzv-endpoint, and accelerate if its --main_process_port is taken"
         )
     return (
         f"its backend is {backend}. torchrun takes the last --rdzv-backend before the script's name. "

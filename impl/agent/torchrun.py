@@ -68,9 +68,11 @@ def rallypoint_c10d() -> Creator:
     """``--rdzv-backend=rallypoint-c10d``: the protocol of PyTorch's ``c10d``, on a TCPStore that one node hosts."""
 
     def create(params: RendezvousParameters) -> RendezvousHandler:
+        from rallypoint.impl.agent.launch_line import read_launch_line
         from rallypoint.impl.dynamic_rendezvous import create_c10d_handler
 
-        return _create(create_c10d_handler, with_own_id(params) if params.max_nodes == 1 else _with_endpoint(params))
+        factory = partial(create_c10d_handler, is_master=read_launch_line(params.min_nodes, params.max_nodes).is_master)
+        return _create(factory, with_own_id(params) if params.max_nodes == 1 else _with_endpoint(params))
 
     return _explaining_errors(create, "c10d")
 
@@ -171,7 +173,7 @@ def _create(factory: HandlerFactory, params: RendezvousParameters) -> Rendezvous
     from rallypoint.impl.agent.selection import install_agent
     from rallypoint.impl.core.options import ANY_PORT, normalize_config
 
-    config, line = normalize_config(params.config), read_launch_line()
+    config, line = normalize_config(params.config), read_launch_line(params.min_nodes, params.max_nodes)
     if "rank" not in config and params.max_nodes > 1:
         config.setdefault("node_rank", line.node_rank)
     if line.master_port is not None and not params.endpoint.endswith(f":{line.master_port}"):
@@ -200,13 +202,14 @@ def _for_etcd(params: RendezvousParameters) -> RendezvousParameters:
 
 def _with_endpoint(params: RendezvousParameters) -> RendezvousParameters:
     """Without ``--rdzv-endpoint``, put the store where ``static`` has it: on rank 0, at the master's address."""
-    from rallypoint.impl.agent.launch_line import read_launch_line
+    from rallypoint.impl.agent.launch_line import DEFAULT_MASTER, read_launch_line
 
     if params.endpoint:
         return params
-    line = read_launch_line()
-    if not line.master:
+    line = read_launch_line(params.min_nodes, params.max_nodes)
+    if not line.master or (line.node_rank is None and line.master == "{}:{}".format(*DEFAULT_MASTER)):
         logger.warning("only nodes on this machine can join: give --rdzv-endpoint or --master-addr for the others")
+    if not line.master:
         return params
     is_host = None if line.node_rank is None else line.node_rank == 0
     params = _changed(params, params.run_id, {"is_host": is_host, **params.config})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from base64 import b64decode, b64encode
 from datetime import timedelta
@@ -11,7 +12,6 @@ from torch.distributed.elastic.rendezvous import RendezvousStateError
 
 from rallypoint.impl.core.addresses import is_this_host
 from rallypoint.impl.core.retry import RETRY_PAUSE_S
-from rallypoint.impl.dynamic.forwarding import is_forwarded_here
 from rallypoint.impl.dynamic.shared_state import SharedState
 from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, serve
 from rallypoint.model.errors import Unavailable
@@ -23,19 +23,24 @@ class TcpStoreBackend:
     """The state of a run in the TCPStore at an endpoint. With ``is_host`` this process serves it if nobody else does.
 
     ``connection`` is for the state and the heartbeats, and ``rounds`` for who waits for keys.
-    With ``may_be_forwarded``, the node also hosts the store if the endpoint turns out to be forwarded to it.
+
+    A node that ``is_master`` has rank 0 on a ``static`` line, and the endpoint may be forwarded to it. But scripts for
+    ``c10d`` often give that rank to all nodes. So it offers a store with a random key, and hosts only if the endpoint
+    turns out to have that key.
     """
 
     def __init__(
-        self, host: str, port: int, run_id: str, timeout: float, *, is_host: bool | None, may_be_forwarded: bool = False
+        self, host: str, port: int, run_id: str, timeout: float, *, is_host: bool | None, is_master: bool = False
     ) -> None:
         self._is_host = is_host
-        self._may_be_forwarded = may_be_forwarded
+        self._is_master = is_master
+        self._offer: tuple[TCPStore, str] | None = None
         self.has_answered = False
         self._key = f"torch.rendezvous.{run_id}"
         self._server: TCPStore | None = None
         self.connection = TcpStore(host, port, timedelta(seconds=timeout))
         self.serve_if_host()
+        self._offer_if_master()
         self.rounds = TcpStore(host, self.connection.port, timedelta(seconds=timeout))
 
     def serves(self) -> bool:
@@ -50,7 +55,7 @@ class TcpStoreBackend:
 
     def close(self) -> None:
         """Stop hosting the store for good, so that the next job of this process finds an empty one."""
-        self._is_host, self._server = False, None
+        self._is_host, self._server, self._offer = False, None, None
 
     def disconnect(self) -> None:
         self.connection.disconnect()
@@ -70,21 +75,30 @@ class TcpStoreBackend:
         self, expected: bytes, desired: bytes, bell: str | None = None, heartbeat: tuple[str, bytes] | None = None
     ) -> tuple[bytes, bytes] | None:
         try:
+            self._settle_offer()
             text = self.connection.compare_set(self._key, expected, desired, pulse=bell, also_set=heartbeat)
             self.has_answered = True
             return None if text == NO_STATE else (b64decode(text), text)
-        except DistNetworkError as error:
-            if isinstance(error.__cause__, ConnectionError) and self._is_forwarded_here():
-                self._is_host = True
+        except DistNetworkError:
             self.serve_if_host()
+            self._offer_if_master()
             raise
         except ValueError as error:
             raise RendezvousStateError(f"the key {self._key} holds no state: name another --rdzv-id") from error
 
-    def _is_forwarded_here(self) -> bool:
-        if not self._may_be_forwarded or self.has_answered or self._is_host is not None or self.may_host():
-            return False
-        return is_forwarded_here(self.connection.host, self.connection.port)
+    def _offer_if_master(self) -> None:
+        is_open = self._is_host is None and self._server is None and self._offer is None and not self.has_answered
+        if self._is_master and is_open and (server := serve(self.connection.port)) is not None:
+            self._offer = server, f"rallypoint/offer/{secrets.token_hex(16)}"
+            server.set(self._offer[1], "1")
+
+    def _settle_offer(self) -> None:
+        """Host the offered store or end it, once the endpoint has answered."""
+        if self._offer is not None:
+            server, key = self._offer
+            if self.connection.check([key]):
+                self._is_host, self._server = True, server
+            self._offer = None
 
     def check_endpoint(self) -> None:
         """Raises Unavailable if something listens at the endpoint that is not a TCPStore."""
@@ -93,8 +107,11 @@ class TcpStoreBackend:
             self.rounds.num_keys()
         except NotAStoreError as error:
             raise Unavailable(f"{error}; name a free port in --rdzv-endpoint") from error
-        except DistNetworkError:
-            pass  # the host may come later
+        except DistNetworkError as error:  # The host may come later, unless it is this node.
+            must_host = self._is_host or (self._is_master and self.may_host())
+            if must_host and not self.serves() and isinstance(error.__cause__, ConnectionAbortedError):
+                self.serve_if_host()
+                raise Unavailable(f"another program has the port {self.connection.port}; name a free one") from error
 
     def holds_closed_run(self) -> bool:
         """Return whether the store answers, and its run is closed."""
@@ -123,5 +140,5 @@ class TcpStoreBackend:
     def serve_if_host(self) -> None:
         """Start the store if this node is the endpoint, and the port is free by now."""
         if self._server is None and self.may_host() and (server := serve(self.connection.port)) is not None:
-            self._server = server
+            self._server, self._offer = server, None
             self.connection.port = server.port

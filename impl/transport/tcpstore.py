@@ -63,7 +63,6 @@ class Query(IntEnum):
 
 ECHO = 0x52414C4C
 PING = struct.pack("=BI", Query.PING, ECHO)  # follows the requests that have no answer
-GREETING = struct.pack("=I", VALIDATION_MAGIC) + PING  # the body of a connection's first request
 
 
 QueueEmptyError: type[Exception] = getattr(dist, "QueueEmptyError", DistStoreError)
@@ -117,7 +116,7 @@ class _Connection:
         self.is_waiting = False
         self._proof = ""
         self._greeted = False
-        self.send(Query.VALIDATE, GREETING)
+        self.send(Query.VALIDATE, struct.pack("=I", VALIDATION_MAGIC) + PING)
 
     def is_usable(self, query: Query, patience: float) -> bool:
         """False if the peer has closed this idle connection, or has owed a reply for ``patience`` seconds.

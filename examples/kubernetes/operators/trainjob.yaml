@@ -68,5 +68,15 @@ spec:
     image: registry.example/train:1
     numNodes: 2
     numProcPerNode: 1
-    command: [torchrun]
-    args: [--max-restarts=3, examples/train.py, --checkpoints=/checkpoints]
+    command:  # A pod that starts after the training has succeeded takes that outcome from etcd.
+      - sh
+      - -c
+      - |
+        "$@" &
+        trap 'kill $!; wait $!; exit $?' TERM
+        wait $! && exit
+        code=$?
+        rallypoint status --endpoint=etcd:2379 --run-id="$PET_RDZV_ID" --json=- |
+          grep -q '"outcome": "succeeded"' || exit $code
+      - sh
+    args: [torchrun, --max-restarts=3, examples/train.py, --checkpoints=/checkpoints]

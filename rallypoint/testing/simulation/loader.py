@@ -32,7 +32,6 @@ STAND_INS: Mapping[str, Mapping[str, object]] = {
     **survivors.STAND_INS,
     **history_files.STAND_INS,
     "rallypoint.impl.core.trace": {"open_trace": requests.open_trace},
-    "rallypoint.impl.dynamic.forwarding": {"is_forwarded_here": lambda *_: False},  # No address is forwarded there.
     "rallypoint.impl.agent.job.trace": {
         "open_trace_file": workers.open_trace_file,
         "is_tracing_on": workers.is_tracing_on,

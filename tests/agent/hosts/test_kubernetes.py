@@ -30,6 +30,7 @@ FOLDER = Path(__file__).parents[3] / "examples/kubernetes"
 SERVER = "https://localhost:6443"  # in the test's own network
 PODS = "/api/v1/namespaces/default/pods"
 JOB = "/apis/batch/v1/namespaces/default/jobs/train"
+INDEX = "batch.kubernetes.io/job-completion-index"
 LONG_AGO = "2020-01-01T00:00:00Z"  # The controller delays a replacement from the time at which a pod has ended.
 TRAINING = """
 import os, pathlib, time
@@ -60,7 +61,7 @@ def expand(manifests):
         job["parallelism"] = job["completions"] = trainer["numNodes"]
         [container] = job["template"]["spec"]["containers"]
         container |= {name: trainer[name] for name in ("image", "command", "args")}
-        index = {"fieldRef": {"fieldPath": "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
+        index = {"fieldRef": {"fieldPath": f"metadata.annotations['{INDEX}']"}}
         container["env"] += [
             {"name": "PET_NNODES", "value": str(trainer["numNodes"])},
             {"name": "PET_NPROC_PER_NODE", "value": str(trainer["numProcPerNode"])},
@@ -235,15 +236,17 @@ def run_pod(pod, endpoint):
         return subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | variables, start_new_session=True)
 
 
-@pytest.mark.parametrize("job", [read("job")[-1], expand(read("operators/jobset")[1:])], ids=["job", "jobset"])
+@pytest.mark.parametrize("name", ["job", "operators/jobset", "operators/trainjob"])
 @isolated(300)
-def test_a_pod_that_starts_after_the_success_does_not_fail_the_job(job):
+def test_a_pod_that_starts_after_the_success_does_not_fail_the_job(name):
     os.chdir(os.environ["TMPDIR"])
     Path("examples").mkdir()
     Path("examples/train.py").write_text("print('training')")
-    pod = job["spec"]["template"] | {"metadata": {"name": "pod", "labels": {"batch.kubernetes.io/controller-uid": "1"}}}
+    job = read(name)[-1] if name == "job" else expand(read(name)[1:])
+    metadata = {"name": "pod", "labels": {"batch.kubernetes.io/controller-uid": "1"}}
+    pod = job["spec"]["template"] | {"metadata": metadata | {"annotations": {INDEX: "0"}}}
     arguments = pod["spec"]["containers"][0]["args"]
-    arguments[arguments.index("--nnodes=2:4")] = "--nnodes=1"
+    arguments.insert(arguments.index("examples/train.py"), "--nnodes=1")
     with EtcdServer(enable_v2=False) as etcd:
         for said in ("training", "it had ended before this node came"):
             assert run_pod(pod, etcd.get_endpoint()).wait(120) == 0, Path("pod.log").read_text()

@@ -99,7 +99,7 @@ def forward_to(address):
     [
         (f"--rdzv-endpoint={BRIDGE}:{PORT}", ("--node-rank=0", "--node-rank=1")),
         (f"--rdzv-endpoint={BRIDGE}:{PORT}", ("--node-rank=0", "--node-rank=0")),
-        (f"--master-addr={BRIDGE} --master-port={PORT}", ("", "--node-rank=1")),
+        (f"--master-addr={BRIDGE} --master-port={PORT}", ("--node-rank=0", "--node-rank=1")),
     ],
 )
 @on_hosts
@@ -113,12 +113,33 @@ def test_a_static_line_works_behind_a_forwarded_port_with_a_late_master(place, r
     job.trains("ba").finishes("ab")
 
 
+@pytest.mark.parametrize("line", ["--node-rank=0 --master-addr=127.0.0.1", "--node-rank=0", ""])
 @on_hosts
-def test_an_elastic_job_behind_a_forwarded_port_is_told_of_is_host_and_not_of_a_free_port():
+def test_the_master_of_a_static_line_needs_no_address(line):
+    master, other = create_hosts("b", "a")
+    job = Job(C10D, "2")
+    job.launch(master.name, line.split(), master.enter)
+    job.launch(other.name, ["--node-rank=1", f"--master-addr={master.address}"], other.enter)
+    job.trains("ba").finishes("ab")
+
+
+@pytest.mark.parametrize(("nodes", "rank"), [("1:2", "--node-rank=0"), ("2", "")])
+@on_hosts
+def test_no_other_node_hosts_behind_a_forwarded_port_because_a_balancer_could_split_its_job(nodes, rank):
     [host] = create_hosts("a")
     forward_to(host.address)
-    job = Job(C10D, "1:2", "--rdzv-conf=join_timeout=2,last_call_timeout=1")
-    job.launch("a", [f"--rdzv-endpoint={BRIDGE}:{PORT}"], host.enter)
+    job = Job(C10D, nodes, "--rdzv-conf=join_timeout=2,last_call_timeout=1")
+    job.launch("a", f"--rdzv-endpoint={BRIDGE}:{PORT} {rank}".split(), host.enter)
     job.ends(a=1)
     assert "is_host=1" in job.log("a")
     assert "free" not in job.log("a")
+
+
+@on_hosts
+def test_a_master_whose_port_is_taken_says_so_and_does_not_wait_for_another_master():
+    create_hosts()
+    forward_to("127.0.0.1")
+    job = Job(C10D, "2", "--rdzv-conf=read_timeout=1,join_timeout=900")
+    job.launch("a", [f"--master-addr={BRIDGE}", f"--master-port={PORT}", "--node-rank=0"], lambda: None)
+    job.ends(a=1)
+    assert f"another program has the port {PORT}" in job.log("a")

@@ -11,6 +11,7 @@ import time
 from collections import namedtuple
 from collections.abc import Callable
 from contextlib import redirect_stderr, suppress
+from functools import partial
 from io import StringIO
 from types import SimpleNamespace
 from typing import Any, TypeVar
@@ -67,11 +68,12 @@ def test_the_launch_line_has_what_the_user_has_given(host, port, rank, endpoint,
     vars(args).update(node_rank=rank or 0, rdzv_endpoint=endpoint, training_script_args=["--master-port=1"])
     sys.argv = ["torchrun", *words, "train.py", *args.training_script_args]
     os.environ.update(variables)
+    read = partial(launch_line.read_launch_line, 1, 2)
     try:
-        line = _call_under_torchrun(launch_line.read_launch_line, args)
+        line = _call_under_torchrun(read, args)[:3]
     except ValueError:
         line = None
-    assert _call_under_torchrun(launch_line.read_launch_line, args, "another.launcher") == launch_line.LaunchLine()
+    assert _call_under_torchrun(read, args, "another.launcher") == launch_line.LaunchLine()
     assert line == expected
 
 
