@@ -1,7 +1,8 @@
 """What a test can do to a job, and what it can see of it.
 
 A cluster runs one job. It starts nodes, injects faults and lets time pass. It shows only what a user could see: the
-workers, the agents' exit codes and their logs. It knows nothing of a backend's protocol, and it checks nothing.
+results of ``next_rendezvous``, the workers, the agents' exit codes and their logs. It knows nothing of a backend's
+protocol, and it checks nothing.
 """
 
 from __future__ import annotations
@@ -302,6 +303,24 @@ class Worker:
         return int(self.environment["WORLD_SIZE"])
 
 
+@dataclass(frozen=True)
+class Join:
+    """What one call of ``next_rendezvous`` has returned to an agent. Times are those of ``Cluster.now``."""
+
+    node: str
+    called_at: float
+    returned_at: float
+    rank: int
+    world_size: int
+    host: str
+    port: int
+    round: int | None = None
+    """The number of its round, if the handler tells it."""
+    counter_before: int = 0
+    counter_after: int = 0
+    """The values of a counter in the returned store, by which ``jobs/joins.py`` recognizes that store."""
+
+
 class LogLine(NamedTuple):
     """One line of an agent's log, or of the cluster's own about a fault or a worker."""
 
@@ -357,6 +376,10 @@ class Cluster(ABC):
     @abstractmethod
     def workers(self) -> Sequence[Worker]:
         """Return all workers that have ever started, in the order of their starts."""
+
+    def joins(self) -> Sequence[Join]:
+        """Return all results of the agents' ``next_rendezvous``, if this cluster can see them."""
+        return ()
 
     @abstractmethod
     def exit_codes(self) -> Mapping[str, int]:

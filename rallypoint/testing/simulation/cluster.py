@@ -24,6 +24,7 @@ from rallypoint.testing.cluster import (
     Fault,
     FaultKind,
     JobSpec,
+    Join,
     LogLine,
     NodeSpec,
     Worker,
@@ -263,6 +264,9 @@ class SimulatedCluster(Cluster):
 
     def workers(self) -> Sequence[Worker]:
         return [worker.record for worker in self._training.workers if worker.record.node in self.agents]
+
+    def joins(self) -> Sequence[Join]:
+        return [join for join in self._training.joins if join.node in self.agents]
 
     def worker_processes(self) -> Sequence[WorkerProcess]:
         return [worker for worker in self._training.workers if worker.record.node in self.agents]

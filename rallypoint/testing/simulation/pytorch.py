@@ -12,10 +12,12 @@ from typing import Any
 
 from torch.distributed import DistNetworkError
 
+from rallypoint.testing.jobs.joins import record_joins
 from rallypoint.testing.simulation import workers
 from rallypoint.testing.simulation.kernel import PROCESSOR
 from rallypoint.testing.simulation.network import current_network_process
 from rallypoint.testing.simulation.tcpstore import TcpStoreServer
+from rallypoint.testing.simulation.training import Agent
 
 COPIED_MODULES = (
     "torch.distributed.launcher.api",
@@ -119,4 +121,7 @@ class TorchModule:
 
     def _create_handler(self, parameters: Any) -> Any:
         entry_points = self._import_module("rallypoint.impl.agent.torchrun")
-        return getattr(entry_points, parameters.backend.replace("-", "_"))()(parameters)
+        handler = getattr(entry_points, parameters.backend.replace("-", "_"))()(parameters)
+        if isinstance(agent := current_network_process(), Agent):
+            record_joins(handler, agent.name, lambda: agent.world.now, agent.training.joins.append)
+        return handler

@@ -18,7 +18,7 @@ from rallypoint.model.agent.job.events import Event
 from rallypoint.model.agent.workers.failures import SHELL_SIGNAL_BASE
 from rallypoint.model.agent.workers.saves import WrittenFile
 from rallypoint.model.agent.workers.status import WorkerStatus
-from rallypoint.testing.cluster import NodeSpec, Outcome, Worker
+from rallypoint.testing.cluster import Join, NodeSpec, Outcome, Worker
 from rallypoint.testing.simulation import devices
 from rallypoint.testing.simulation.kernel import current_process
 from rallypoint.testing.simulation.linux import Child, Launcher, Script
@@ -96,6 +96,7 @@ class Training:
         """By how much an idle agent may be late for a poll. That saves a quarter of the simulation's work."""
         self.device_spec: devices.DeviceSpec | None = None
         """If it is set, the workers train on asynchronous devices."""
+        self.joins: list[Join] = []
         self.workers: list[WorkerProcess] = []
         self.tables: dict[str, dict[int, Child]] = defaultdict(dict)
         """The processes that agents have started, by the address of their machine."""

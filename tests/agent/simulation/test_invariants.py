@@ -66,6 +66,10 @@ class Forger:
     def leave_out_b(self):
         self.change(self.new[1:], node="A")
 
+    def change_last_join(self, **fields):
+        *earlier, last = sorted(self.cluster.joins(), key=lambda join: (join.round, join.rank))
+        self.cluster.joins = lambda: [*earlier, replace(last, **fields)]
+
     def replace_fault(self, kind, seconds=0):
         self.history.incidents[0] = Incident(self.history.incidents[0].time, Fault(kind, "B", seconds))
 
@@ -119,6 +123,9 @@ class Forger:
 
 
 FORGERIES = {
+    "RankUnique": lambda job: job.change_last_join(rank=0),
+    "RanksDense": lambda job: job.change_last_join(rank=2),
+    "OneAddress": lambda job: job.change_last_join(port=1),
     "WorkerRanksUnique": lambda job: job.set(job.new[:1], RANK=1),
     "WorkerRanksDense": lambda job: job.set(job.new[:1], RANK=3),
     "WorldAgree": lambda job: job.set(job.new[:1], WORLD_SIZE=4),

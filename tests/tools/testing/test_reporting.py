@@ -54,7 +54,7 @@ def test_a_failure_has_the_promise_the_steps_and_the_place_of_the_logs(tmp_path,
 @pytest.mark.ci
 def test_a_test_that_passes_names_the_invariants_that_never_applied(tmp_path, monkeypatch):
     monkeypatch.setitem(INVARIANTS, "WorldAgree", replace(INVARIANTS["WorldAgree"], about=lambda history: ()))
-    with pytest.warns(UserWarning, match="^5 of 6 invariants checked; not checked: WorldAgree$"):
+    with pytest.warns(UserWarning, match="^8 of 9 invariants checked; not checked: WorldAgree$"):
         run_jobs(tmp_path, 1)
 
 
