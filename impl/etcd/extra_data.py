@@ -67,6 +67,9 @@ def await_key(driver: ProtocolDriver[Any, Any], node: str, key: str, deadline: f
     while True:
         reply = retry_while_unavailable(partial(client.perform, etcd.Await(node, text), deadline), deadline)
         if not isinstance(reply, etcd.Snapshot):
+            if text == _UNREAD:  # A refusal may only have been late, so this counts as a failed connection, too.
+                silence = EtcdUnavailable("etcd has not answered", maybe_applied=False)
+                raise RendezvousTimeoutError(f"extra data {key!r} could not be read in time") from silence
             raise RendezvousTimeoutError(f"extra data {key!r} was not published in time")
         text = reply.value
         if key in (data := _read(text)):
