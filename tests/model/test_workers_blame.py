@@ -7,6 +7,7 @@ from worker_samples import HANDLES_ERROR, POSTURES, TRAINING
 
 from rallypoint.model.agent.job.evidence import (
     BUSY,
+    HUNG,
     IDLE,
     LEFT,
     OWN,
@@ -16,7 +17,10 @@ from rallypoint.model.agent.job.evidence import (
     UNKNOWN,
     WAITED,
     WAITING,
+    Evidence,
     Failure,
+    Progress,
+    find_root_cause,
 )
 from rallypoint.model.agent.job.machine.values import Sequel, StopOrder
 from rallypoint.model.agent.workers import failures, outcome, status
@@ -125,3 +129,24 @@ def test_a_rank_that_may_wait_for_an_earlier_receive_is_idle_only_if_it_sleeps(i
     last = TRAINING._replace(collectives={"0": 50}, recorder=((50, 50),), may_call_wait=True)
     (progress,) = failures.describe_progress(0, last, stand(last, 60, is_asleep=is_asleep), is_victim=False)
     assert progress.posture == posture
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_asleep", "is_named"),
+    [
+        ({}, True, True),
+        ({}, False, False),
+        ({"is_in_collective": True}, True, False),
+        ({"is_asynchronous": True}, True, False),
+        ({"collectives": {"0": 51, "1": 7}}, True, False),
+        ({"collectives": {"0": 50, "1": 8}}, True, False),
+    ],
+    ids=["behind", "awake", "in a collective", "on a device", "not behind", "ahead in another group"],
+)
+def test_a_rank_that_sleeps_behind_all_others_is_named_although_gloo_shows_an_old_number(changes, is_asleep, is_named):
+    """Each of gloo's threads writes the number of the collective that it has completed, and the older can be last."""
+    last = TRAINING._replace(collectives={"0": 50, "1": 7}, recorder=((50, 49), (7, 7)))._replace(**changes)
+    suspect = failures.describe_progress(1, last, stand(last, 60, is_asleep=is_asleep), is_victim=False)
+    victim = Evidence(Failure(WAITED, 0), (Progress("0", 0, 51, WAITING), Progress("1", 0, 7, WAITING)))
+    finding = find_root_cause([victim, Evidence(None, tuple(suspect))], 0)
+    assert (finding.failure == Failure(HUNG, 1)) == finding.is_certain == is_named

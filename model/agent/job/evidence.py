@@ -87,7 +87,7 @@ class Progress(NamedTuple):
     collectives: int
     posture: str = UNCLEAR
     is_asleep: bool = False
-    """Whether it is idle on gloo, and surely not in a ``send`` or ``recv``. Those make the counts of ranks differ."""
+    """Whether it sleeps on gloo, and so is not in a ``send`` or ``recv``. Those make the counts of ranks differ."""
 
 
 class Evidence(NamedTuple):
@@ -171,13 +171,21 @@ def _ranks_ahead(worker: Progress, evidence: dict[int, Evidence]) -> set[int]:
     return {it.rank for it in everyone if it.group == worker.group and it.collectives > worker.collectives}
 
 
+def _find_sleepers_behind(evidence: dict[int, Evidence]) -> list[tuple[int, Progress]]:
+    """Return the sleeping workers that are behind another and ahead of none. They are idle, whatever gloo records."""
+    everyone = [(node, progress) for node, report in evidence.items() for progress in report.collectives]
+    leading = {rank for _, progress in everyone for rank in _ranks_ahead(progress, evidence)}
+    sleepers = ((node, it) for node, it in everyone if it.is_asleep and it.rank not in leading)
+    return [(node, it._replace(posture=IDLE)) for node, it in sleepers if _ranks_ahead(it, evidence)]
+
+
 def _find_awaited_worker(evidence: dict[int, Evidence], postures: tuple[str, ...]) -> tuple[int, int] | None:
     """Return the node and the rank of a worker that waits for nobody, while all workers of other nodes wait.
 
     A stalled device leaves no such worker, and neither does a backend without a flight recorder.
     """
     everyone = [(node, progress) for node, report in evidence.items() for progress in report.collectives]
-    free = [(node, progress) for node, progress in everyone if progress.posture in (IDLE, BUSY)]
+    free = [(node, it) for node, it in everyone if it.posture in (IDLE, BUSY)] or _find_sleepers_behind(evidence)
     if len({node for node, _ in free}) != 1:
         return None
     if any(not report.collectives and report.failure is None for report in evidence.values()):

@@ -20,6 +20,8 @@ The evidence that a worker waits for nobody has these limits:
   no such evidence.
 * gloo does not show a pending send or receive. A worker whose last operation was one, or whose current function calls
   a method ``wait``, is therefore named only if it sleeps.
+* gloo's threads can record their collectives out of order, so that the last one seems pending for good. Such a worker
+  is named only if it sleeps and is behind the others.
 * Communication outside the process groups of ``torch.distributed``, such as a library's own kernels, is not seen.
   A rank that waits there can be named wrongly while the others wait for it in a collective.
 * The watchdog of ``nccl2`` does not announce that it aborts a rank. Such a rank counts as a victim only if it was seen
@@ -114,7 +116,8 @@ def describe_progress(rank: int, status: WorkerStatus, track: Track | None, *, i
     posture = find_posture(status) if stands_still else UNCLEAR
     if track is not None and posture == IDLE and track.posture != IDLE:
         posture = BUSY
-    is_asleep = posture == IDLE and track is not None and track.sample.is_asleep and not status.is_asynchronous
+    is_outside = posture == IDLE or (posture == WAITING and not status.is_in_collective)
+    is_asleep = is_outside and track is not None and track.sample.is_asleep and not status.is_asynchronous
     if posture in (IDLE, BUSY) and may_wait_unseen(status) and not is_asleep:
         posture = UNCLEAR
     return [Progress(group, rank, count, posture, is_asleep) for group, count in status.collectives.items()]
