@@ -59,7 +59,8 @@ def find_unmet_demands(promise: HandlerPromise, history: History, *members: Join
     """
     events = []
     for it in members:
-        node, number = SimpleNamespace(name=it.node, host=SimpleNamespace(address=it.host)), it.round or 0
+        node = SimpleNamespace(name=it.node, host=SimpleNamespace(address=it.host), is_foreign=True)
+        number = it.round or 0
         events.append(Joined(it.returned_at, node, number, number, it.rank, it.world_size, it.host, it.port))
     one_round: Any = SimpleNamespace(job=history.cluster.job, joins_of=lambda number: events, of=lambda kind: ())
     for is_met, expected in promise.check(one_round, events[-1]):
@@ -103,7 +104,11 @@ def ranks_are_dense(history: History, worker: Worker) -> Iterator[str]:
         yield f"a worker of {worker.node} has rank {worker.rank} of {worker.world_size}"
 
 
-@INVARIANTS.add("WorldAgree", lambda history: [*pairs_of_members(history), *groups_and_rounds(history)], once=True)
+def pairs_and_groups(history: History) -> list[Pair | Group]:
+    return [*pairs_of_members(history), *groups_and_rounds(history)]
+
+
+@INVARIANTS.add("WorldAgree", pairs_and_groups, once=True)
 def world_agrees(history: History, group: Pair | Group) -> Iterator[str]:
     """A round's members agree on its size, and so do a group's workers."""
     if not isinstance(group, Group):
@@ -112,7 +117,11 @@ def world_agrees(history: History, group: Pair | Group) -> Iterator[str]:
         yield str(group)
 
 
-@INVARIANTS.add("WorldBounds", lambda history: [*joins(history), *workers(history)])
+def joins_and_workers(history: History) -> list[Join | Worker]:
+    return [*joins(history), *workers(history)]
+
+
+@INVARIANTS.add("WorldBounds", joins_and_workers)
 def world_is_within_bounds(history: History, member: Join | Worker) -> Iterator[str]:
     """A round and a group have MIN to MAX nodes."""
     job = history.cluster.job
