@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
 from rallypoint.testing.traces.record import MEET, History, Record
-from rallypoint.tla.tools.trace import Item, Specification
+from rallypoint.tla.tools.trace import Item, Specification, Trace
 
 Where: TypeAlias = "tuple[int, int]"
 """The slot of a node, and the number of one of its records."""
@@ -241,5 +241,5 @@ class Protocol(ABC):
         """Return the kind of ``Item`` that TLC gets for this record, or an empty text if it gets none."""
 
     @abstractmethod
-    def named(self, rules: Any, request: Any, reply: Any) -> set[str]:
-        """Return the ids of the nodes that the documents in this request or reply mention."""
+    def find_untraced(self, trace: Trace) -> list[str]:
+        """Return the nodes that have taken part in the run, as far as the replies show, but that have no trace."""

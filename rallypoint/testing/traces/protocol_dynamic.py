@@ -25,6 +25,7 @@ from rallypoint.model.dynamic.worker import MEMBER, Rules, Worker
 from rallypoint.spec.dynamic import INVARIANTS
 from rallypoint.testing.traces.protocol import LOOK, Event, InferredStore, Protocol
 from rallypoint.testing.traces.record import Attempt, History, Met, Record
+from rallypoint.tla.tools.trace import Trace
 from rallypoint.tla.tools.trace_dynamic import DYNAMIC
 
 WROTE, SAW, GATHERED, FOUND = range(4)
@@ -277,9 +278,9 @@ class Dynamic(Protocol):
             return "told"
         return "tend" if isinstance(record.request, Swap) else "look"
 
-    def named(self, rules: Rules, request: Any, reply: Any) -> set[str]:
-        view = view_of(reply)
-        return set(view.document.beating if view else ())
+    def find_untraced(self, trace: Trace) -> list[str]:
+        views = (view_of(item.reply) for item in trace.items)
+        return sorted({node for view in views if view for node in view.document.beating} - set(trace.names))
 
 
 PROTOCOL = Dynamic()

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import reduce
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
 from rallypoint.model.errors import BrokenDocumentError
@@ -24,6 +24,7 @@ from rallypoint.model.etcd.worker import Worker
 from rallypoint.spec.etcd import INVARIANTS
 from rallypoint.testing.traces.protocol import LOOK, WRITE, InferredStore, Protocol
 from rallypoint.testing.traces.record import MEET, Record
+from rallypoint.tla.tools.trace import Trace
 from rallypoint.tla.tools.trace_etcd import ETCD, NODES_WITH
 
 UNJUDGED = ("StopHasCause", "AnswersAreTrue", "NobodyIsLeftOut")
@@ -32,6 +33,8 @@ UNJUDGED = ("StopHasCause", "AnswersAreTrue", "NobodyIsLeftOut")
 _VERSION = re.compile(r"/v_\d+")
 _LEASED = re.compile(r"/v_\d+/(alive|waiter|rank)_[^/]+")
 _MOST_LOST_WRITES = 3  # One reply is explained by no more than this many.
+_OF_PYTORCH = "at least one of PyTorch's handler"  # Its nodes have no ids.
+_Entry: TypeAlias = tuple[str, int | None, str]  # A node, the number of a round, and what the node has done there.
 
 
 class _Explanation(NamedTuple):
@@ -261,16 +264,40 @@ class Etcd(Protocol):
             return "key"
         return "look" if isinstance(request, etcd.List) and _VERSION.fullmatch(below) else ""
 
-    def named(self, rules: Rules, request: Request, reply: Reply | None) -> set[str]:
-        found: set[str] = set()
-        for text in (getattr(request, "seen", None), getattr(request, "prev", None), getattr(reply, "value", None)):
-            if isinstance(text, str) and "status" in text:
-                with contextlib.suppress(BrokenDocumentError):
-                    document = docs.parse(text)
-                    found |= {owner for _, owner in document.owners or ()} | set(document.waiters or ())
-                    if document.creator is not None:
-                        found.add(document.creator)
-        return found
+    def find_untraced(self, trace: Trace) -> list[str]:
+        """Return the nodes behind the entries that replies show, but that no node with a trace has written.
+
+        A leader writes the ids of the nodes that it admits, so those count as soon as it sees their keep-alives.
+        """
+        seen, written, admitted = set[_Entry](), set[_Entry](), set[str]()
+        for item in trace.items:
+            seen |= _entries(item.reply, "value")
+            written |= _entries(item.request, "value") - _entries(item.request, "prev")
+            admitted |= {key.rpartition("/alive_")[2] for key in getattr(item.reply, "crowd", ())}
+        return sorted(({node for node, _, _ in seen - written} | admitted) - set(trace.names))
+
+
+def _entries(message: object, field: str) -> set[_Entry]:
+    """Return what nodes have written into the value that a request or a reply has in this field."""
+    text = getattr(message, field, None)
+    if text == "0":  # PyTorch's constructor creates the version counter.
+        return {(_OF_PYTORCH, None, "counter")}
+    try:
+        document = docs.parse(text if isinstance(text, str) else "")
+    except BrokenDocumentError:
+        return set()
+    owners, waiters = dict(document.owners or ()), document.waiters or ()
+    found = {(owners.get(rank, _OF_PYTORCH), document.version, "join") for rank in document.participants or ()}
+    found |= {(node, document.version, "announce") for node in waiters}
+    if (document.num_workers_waiting or 0) > len(waiters):
+        found.add((_OF_PYTORCH, document.version, "announce"))
+    if document.status == docs.CLOSED:
+        found.add(("the one that has closed it", None, "close"))
+    elif document.status == docs.SETUP:
+        found.add((document.creator or _OF_PYTORCH, None, "create"))
+    elif document.participants == ():
+        found.add((_OF_PYTORCH, document.version, "publish"))
+    return found
 
 
 PROTOCOL = Etcd()

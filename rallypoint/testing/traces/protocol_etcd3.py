@@ -33,7 +33,7 @@ from rallypoint.model.etcd3.worker import Rules, Worker
 from rallypoint.spec.etcd3 import INVARIANTS
 from rallypoint.testing.traces.protocol import END, LOOK, WRITE, Event, InferredStore, Protocol
 from rallypoint.testing.traces.record import MEET, Record
-from rallypoint.tla.tools.trace import Item
+from rallypoint.tla.tools.trace import Item, Trace
 from rallypoint.tla.tools.trace_etcd3 import ETCD3
 
 
@@ -252,9 +252,10 @@ class Etcd3(Protocol):
             return ""
         return "grant" if isinstance(record.request, Grant) else "await"
 
-    def named(self, rules: Rules, request: Request, reply: Reply | None) -> set[str]:
-        found = machine.find_document(rules, getattr(reply, "view", ()))
-        return set() if found is None else {found.document.leader, *found.document.members}
+    def find_untraced(self, trace: Trace) -> list[str]:
+        found = (machine.find_document(trace.rules, getattr(item.reply, "view", ())) for item in trace.items)
+        named = {node for it in found if it is not None for node in (it.document.leader, *it.document.members)}
+        return sorted(named - set(trace.names))
 
 
 PROTOCOL = Etcd3()

@@ -77,22 +77,13 @@ class Judged:
     tlc: Judgement
     replayed: Replayed | None
     """The size of the run, if the model has accepted it."""
+    untraced: Sequence[str] = ()
+    """The nodes that have taken part without a trace. If there are any, the run is not checked."""
 
     @property
     def verdict(self) -> str:
         """The worse of the two verdicts."""
         return min(self.model.verdict, self.tlc.verdict, key=(VIOLATED, HARNESS_FAILED, NOT_CHECKED, HOLDS).index)
-
-    @property
-    def untraced(self) -> list[str]:
-        """The nodes that the documents mention but that have no trace. That alone can make a run invalid."""
-        trace = self.timeline.trace
-        shown = [
-            of(trace.rules).named(trace.rules, item.request, item.reply)
-            for item in trace.items
-            if item.request is not None
-        ]
-        return sorted(set().union(*shown) - set(trace.names))
 
     @property
     def rejection(self) -> Rejection | None:
@@ -101,14 +92,19 @@ class Judged:
 
 
 def judge_runs(runs: Sequence[Run]) -> list[Judged]:
-    """Validate the runs with both validators."""
+    """Validate the runs with both validators. Neither can explain the writes of a node that has no trace."""
     timelines = [timeline(run.rules, run.histories, run.others) for run in runs]
-    by_model = [_by_model(run, merged) for run, merged in zip(runs, timelines, strict=True)]
-    by_tlc = judge_by_tlc(timelines)
-    return [
-        Judged(run, merged, model, tlc, replayed)
-        for run, merged, (model, replayed), tlc in zip(runs, timelines, by_model, by_tlc, strict=True)
-    ]
+    untraced = [of(merged.trace.rules).find_untraced(merged.trace) for merged in timelines]
+    by_tlc = iter(judge_by_tlc([merged for merged, nodes in zip(timelines, untraced, strict=True) if not nodes]))
+    judged = []
+    for run, merged, nodes in zip(runs, timelines, untraced, strict=True):
+        if nodes:
+            skipped = Judgement(NOT_CHECKED, reason=f"nodes of this run without a trace: {', '.join(nodes)}")
+            judged.append(Judged(run, merged, skipped, skipped, None, nodes))
+        else:
+            model, replayed = _by_model(run, merged)
+            judged.append(Judged(run, merged, model, next(by_tlc), replayed))
+    return judged
 
 
 def _by_model(run: Run, merged: Timeline) -> tuple[Judgement, Replayed | None]:

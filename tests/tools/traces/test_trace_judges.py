@@ -146,6 +146,7 @@ def test_a_worker_without_a_trace_is_named(
     out = capsys.readouterr().out
     [started] = [item.worker.id for item in first.history if isinstance(item, Attempt)][:1]
     assert re.search(rf"^  nodes of this run without a trace: .*{started}", out, re.M)
+    assert "violated" not in out
 
 
 def test_the_same_run_on_another_etcd_is_named(
