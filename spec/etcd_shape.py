@@ -35,7 +35,7 @@ def doubts(rules: Rules, store: Store) -> tuple[str, ...]:
     if document is not None:
         found += _check_round_number(rules, store, document)
         found += _check_document_ttl(rules, document, expires=node is not None and node.ttl)
-        found += _check_participants(rules, document)
+        found += check_participants(rules, document)
     return tuple(found)
 
 
@@ -72,7 +72,7 @@ def _check_document_ttl(rules: Rules, document: Document, *, expires: bool) -> I
         yield f"joinable {fault} a TTL, {docs.size(document)} of {rules.min_workers} are in"
 
 
-def _check_participants(rules: Rules, document: Document) -> Iterator[str]:
+def check_participants(rules: Rules, document: Document) -> Iterator[str]:
     """The participants, their confirmations and the waiting nodes must fit the status and each other."""
     size = docs.size(document)
     confirmed = document.keep_alives or ()

@@ -63,7 +63,7 @@ SUB_COMMANDS: Mapping[str, SubCommand] = {
     "compare": SubCommand(".compare", "Run the same real jobs on several backends, and compare their properties."),
     "replay": SubCommand(".replay", "Run a job again, from the schedule that a failure printed or saved."),
     "npu": SubCommand(".npu", "Run a program of your own on emulated or real NPUs."),
-    "trace": SubCommand(".trace", "Validate the traces that nodes have recorded under RALLYPOINT_TRACE."),
+    "trace": SubCommand(".trace", "Validate recorded traces, or watch a running job on etcd."),
 }
 
 

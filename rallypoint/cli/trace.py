@@ -1,9 +1,13 @@
-"""``rallypoint trace``: validate recorded runs against the protocol, both with the model and with TLC."""
+"""``rallypoint trace``: validate recorded runs against the protocol, both with the model and with TLC.
+
+``watch.py`` has the other form of the command, which follows a running job.
+"""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -12,6 +16,8 @@ import click
 
 from rallypoint.cli.shared.diagrams import describe_items
 from rallypoint.cli.shared.options import file_option, json_option, write_json, write_text
+from rallypoint.cli.shared.sight import inspector_options
+from rallypoint.cli.watch import watch_job
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS
@@ -28,7 +34,9 @@ RULES = ("recorded", "hardened", "upstream")
 
 
 @click.command("trace")
-@click.argument("files", nargs=-1, required=True, metavar="FILE...", type=click.Path(exists=True, path_type=Path))
+@click.argument("files", nargs=-1, metavar="[FILE]...", type=click.Path(exists=True, path_type=Path))
+@partial(inspector_options, is_endpoint_required=False)
+@click.option("--run-id", help="The --rdzv-id of the job to watch. It is not needed if there is only one run.")
 @click.option(
     "--rules",
     type=click.Choice(RULES),
@@ -39,13 +47,27 @@ RULES = ("recorded", "hardened", "upstream")
 )
 @file_option("--svg", "svg_file", "Draw the first rejected run, up to the rejected event, as a sequence diagram.")
 @json_option
-def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_file: Path | None) -> int:
+def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_file: Path | None, **job: Any) -> int:
     """Validate the runs in FILE..., the files or folders that nodes with RALLYPOINT_TRACE=DIRECTORY have written.
 
     Each run is replayed in the model, and TLC looks for a behaviour of the specification that explains it. For a
     folder, TLC also validates the agents' decisions against Job.tla. The exit
     code is 0 if all runs hold, 1 if one is violated or could not be validated, and 2 if a FILE is not a trace.
+
+    With --endpoint or --run-id in place of FILE..., watch a job of the backend etcd or rallypoint-etcd, and explain
+    each change of its document by a step of the model. Nothing is written. The watch waits for a job that has not
+    begun, and ends when the run is closed, at the first change that does not hold, or with Ctrl-C. The exit code is 0
+    only if it holds, and 2 if the server or the run cannot be watched.
     """
+    is_watch = job["endpoint"] is not None or job["run_id"] is not None
+    if is_watch == bool(files):
+        raise click.UsageError("Give either FILE..., or the --endpoint or --run-id of a job to watch")
+    if is_watch:
+        if svg_file is not None or rules != "recorded":
+            raise click.UsageError("--rules and --svg are only for recorded runs")
+        watched = watch_job(**job)
+        write_json(json_file, watched)
+        return int(watched["verdict"] != HOLDS)
     start = time.monotonic()
     jobs = [job for folder in files if folder.is_dir() for job in read_jobs(folder)]
     judged = judge_runs([run.judged_by(rules) for run in read_runs(files)])
@@ -89,10 +111,10 @@ def _describe_run(judged: Judged) -> list[str]:
             lines.append(f"  {source.path}: the last line was cut off, it is left out")
         if source.unanswered:
             lines.append(f"  {source.path}: {_count(source.unanswered, 'request')} without a reply at its end")
-    if judged.verdict != HOLDS and judged.untraced:
-        lines.append(f"  nodes of this run without a trace: {', '.join(judged.untraced)}")
     if judged.verdict != HOLDS and (other := judged.run.other_etcd) is not None:
         lines.append(f"  {other.path}: begun on another etcd, or on one that has lost its data; validate it separately")
+    if judged.untraced:
+        return [*lines, f"  {judged.model.reason}"]
     for name, judge in (("model", judged.model), ("TLC", judged.tlc)):
         lines.append(f"  {name}: {judge.verdict}{f' ({judge.reason})' if judge.reason else ''}")
         if judge.rejection is not None:

@@ -155,16 +155,21 @@ def only_run_id(inspector: RunInspector, problem: str) -> str:
 
 
 def read_report(inspector: RunInspector, run_id: str) -> Report:
-    """Return the report of a run. If there is no such run, raise an UnusableError that names similar ids."""
+    """Return the report of a run. Raises UnusableError if there is no such run."""
     report = inspector.report(run_id)
-    if report is not None:
-        return report
+    if report is None:
+        raise no_such_run(inspector, run_id)
+    return report
+
+
+def no_such_run(inspector: RunInspector, run_id: str) -> UnusableError:
+    """Return the error for a run that does not exist, which names similar ids."""
     run_ids = []
     with suppress(UnusableError):
         run_ids = list(inspector.reports(leases=False))
     by_similarity = difflib.get_close_matches(run_id, run_ids, n=MAX_SUGGESTED_IDS + 1, cutoff=0)
     todo = "check --run-id, and --prefix if the job has an etcd_prefix of its own"
-    raise UnusableError(f"no run '{run_id}'", _describe_runs(inspector, by_similarity), todo)
+    return UnusableError(f"no run '{run_id}'", _describe_runs(inspector, by_similarity), todo)
 
 
 def _describe_runs(inspector: RunInspector, run_ids: Sequence[str]) -> str:

@@ -105,7 +105,7 @@ def _torchrun(arguments: Sequence[str]) -> None:
     from torch.distributed.run import get_args_parser
 
     given = get_args_parser().parse_args(list(arguments))
-    assert given.rdzv_backend.startswith("rallypoint")
+    assert given.rdzv_backend.startswith("rallypoint") or given.rdzv_backend == "etcd"
     settings_of(_parse_rendezvous_config(given.rdzv_conf))
 
 
