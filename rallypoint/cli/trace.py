@@ -20,7 +20,7 @@ from rallypoint.cli.shared.sight import inspector_options
 from rallypoint.cli.watch import watch_job
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
-from rallypoint.model.verdicts import HOLDS
+from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
 from rallypoint.spec.clauses import load_clauses
 from rallypoint.spec.sequence import svg
 from rallypoint.testing.traces import protocols
@@ -82,7 +82,11 @@ def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_fil
     size = f"{_count(len(verdicts), 'run')}, {_count(events, 'event')}"
     click.echo(f"{size}: {counts}; {time.monotonic() - start:.1f} s{tool}")
     result: dict[str, Any] = {"runs": [_run_json(one) for one in judged], "tools": {"TLC": version}}
-    if jobs and (validation := validate_jobs(jobs)).checked["start"]:
+    if jobs and any(one.untraced for one in judged):
+        problem = "some nodes have no trace"
+        click.echo(f"{NOT_CHECKED}: the agents' decisions against Job.tla, because {problem}")
+        result["jobs"] = {"verdict": NOT_CHECKED, "checked": {}, "problems": [problem]}
+    elif jobs and (validation := validate_jobs(jobs)).checked["start"]:
         verdicts.append(validation.verdict)
         click.echo(f"{validation.verdict}: the agents' decisions against Job.tla, {validation.size}")
         for problem in validation.problems:

@@ -1,6 +1,7 @@
 """TLC validates the traces of simulated and of real jobs against Job.tla, and rejects those of a faulty agent."""
 
 import os
+import re
 
 import pytest
 from samples import sized
@@ -132,6 +133,10 @@ def test_the_command_validates_a_real_job(tmp_path):
     job.trains("AB", 1).finishes("AB", failures=1)
     assert main(["trace", str(tmp_path), "--json", str(tmp_path / "result")]) == 0
     assert '"start": 4' in (tmp_path / "result").read_text()
+    for files in ("*.jsonl", "jobs/*.trace"):
+        min(tmp_path.glob(files)).unlink()
+    assert main(["trace", str(tmp_path), "--json", str(tmp_path / "result")]) == 1
+    assert set(re.findall('"verdict": "(.*)"', (tmp_path / "result").read_text())) == {"not checked"}
 
 
 @pytest.mark.parametrize("text", [b"", b"Opened [2]\n", b'Opened [1,"a",1,1,1]\nSent 5\n', b"\xff\n", b"Other []\n"])
