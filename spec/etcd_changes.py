@@ -132,7 +132,7 @@ def _perform(rules: Rules, name: str, old: Document | None, new: Document) -> Do
         return opened if old.creator is None else docs.join(opened, old.creator, maximum)
     if name == "join":
         # Our leader admits several nodes with one write, and a node of PyTorch only itself.
-        for node in [owner for _, owner in (new.owners or ())[len(old.owners or ()) :]] or [None]:
+        for _, node in (new.owners or ())[len(old.owners or ()) :] or ((0, None),):
             old = docs.join(old, node, maximum)
         return old
     if name == "freeze":

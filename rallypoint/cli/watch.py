@@ -120,12 +120,13 @@ class Watch:
         view, finding = begin(rules, self._document.value)
         if finding is not None:
             raise _EndOfWatchError(finding)
-        self._view = with_keep_alives(view, self._list_keep_alives(view))
+        self._view = with_keep_alives(view, self._list_keep_alives(view) or frozenset())
         click.echo(printable(f"watching until the run is closed, or Ctrl-C: {document_text(self._document.value)}"))
 
-    def _list_keep_alives(self, view: View) -> frozenset[str]:
+    def _list_keep_alives(self, view: View) -> frozenset[str] | None:
+        """Return the keys of the view's round as they are now, or None if it has no round."""
         if view.document is None or view.document.version is None:
-            return view.keep_alives
+            return None
         directory, _ = self._read(version_directory(view.rules, view.document.version))
         return frozenset(child.key for child in directory.children)
 

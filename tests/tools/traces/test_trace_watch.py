@@ -117,6 +117,17 @@ def test_the_deletion_of_a_round_holds_only_after_a_loss(trace, keys, etcd_serve
     assert trace(etcd_server, lambda: keys.client.delete(keys.key)).verdict == "holds"
 
 
+@pytest.mark.ci
+def test_a_reservation_may_expire(trace, etcd_server, prefix):
+    def reserve():
+        client = etcd_server.get_client()
+        written = client.write(f"{prefix}/run_job/rdzv/active_version", docs.render(docs.setup(None)), ttl=1)
+        client.watch(written.key, written.modifiedIndex + 1, timeout=60)
+
+    watched = trace(etcd_server, reserve)
+    assert (watched.verdict, watched.steps) == ("holds", ["create", "expire"])
+
+
 def test_a_wrong_change_is_violated_even_if_it_is_undone_and_its_defect_is_named(trace, keys, etcd_server):
     doubled = replace(keys.final, keep_alives=keys.final.keep_alives * 2)
     watched = trace(etcd_server, lambda: keys.write(doubled, keys.final))
@@ -166,6 +177,8 @@ def test_a_watch_that_has_seen_nothing_is_not_checked(trace, keys, etcd_server):
 def test_a_watch_outlasts_a_restart_of_etcd_but_not_its_loss(trace, own_etcd, prefix, monkeypatch):
     keys = Keys(own_etcd, prefix)
     assert trace(own_etcd, lambda: (keys.announce(), own_etcd.kill(), own_etcd.start())).verdict == "holds"
+    emptied = trace(own_etcd, lambda: (own_etcd.stop(), own_etcd.start()), is_interrupted=False)
+    assert (emptied.verdict, emptied.reason) == ("not checked", "etcd has lost its data")
     monkeypatch.setattr(watch, "OUTAGE_S", 0.1)
     watched = trace(own_etcd, own_etcd.kill, is_interrupted=False)
     assert (watched.code, watched.verdict) == (1, "not checked")
