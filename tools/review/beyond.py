@@ -85,7 +85,7 @@ def check_constant(constant: NewConstant, results: Results, on_progress: Callabl
         results.add(Row(CONSTANTS, name, "", NOT_CHECKED, detail=detail, subject=protocol.title))
     if name in constant.impact.budgets:
         return
-    for config in _derived_configs(constant):
+    for config in derived_configs(constant):
         on_progress(f"{protocol.title}: searching {config.name}")
         found = None
         with checking(protocol.title, LIVENESS, config.name) as row:
@@ -114,7 +114,7 @@ def _search(config: Config) -> spaces.Found | None:
     return found if found.complete else None
 
 
-def _derived_configs(constant: NewConstant) -> list[Config]:
+def derived_configs(constant: NewConstant) -> list[Config]:
     """Give each configuration for liveness each value: with the bounds that come with the value, and with its own."""
     impact, name = constant.impact, constant.name
     own = [it for it in impact.configs if it.module == impact.protocol.module and not it.expected.property]

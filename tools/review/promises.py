@@ -1,7 +1,8 @@
 """Check today's steps against the promises of the base revision, so that a change cannot weaken its own checks.
 
 A promise is a property that a configuration or a proof checks, or a one-page specification. The regular checks cover
-it for as long as its formula, the definitions that it uses, the fairness and the bounds all stay the same.
+it for as long as its formula, the definitions that it uses, the fairness and the bounds all stay the same. A new
+configuration must keep each promise that the base revision keeps with the same nodes and faults.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from rallypoint.tla.tools import tlc, values
 from rallypoint.tla.tools.manifest import TIMEOUT_S, Config
 from rallypoint.tla.tools.modules import read_source
 from rallypoint.tla.tools.output import TlcResult
-from tools.review import formulas
+from tools.review import beyond, formulas
 from tools.review.changes import module_name
 from tools.review.formulas import BASE, closure, meaning, module_of
 from tools.review.impact import Impact, checked_by
@@ -46,7 +47,8 @@ def check_promises(impact: Impact, old_root: Path, results: Results, on_progress
     configs = sorted((config for config in impact.old_configs if config.time != "long"), key=size)
     checked: set[str] = set()
     broken: set[str] = set()
-    for check in (*_page_checks(configs, impact), *_config_checks(configs, impact, old_root)):
+    checks = *_page_checks(configs, impact), *_config_checks(configs, impact, old_root)
+    for check in (*checks, *_new_config_checks(impact, old_root, results)):
         if names := [name for name in check.names if name not in broken]:
             on_progress(f"{impact.protocol.title}: checking the base revision's {', '.join(names)}")
             checked.update(names)
@@ -60,18 +62,64 @@ def check_promises(impact: Impact, old_root: Path, results: Results, on_progress
 def _config_checks(configs: Sequence[Config], impact: Impact, old_root: Path) -> Iterator[_Check]:
     # TypeOK promises nothing, and must change with each new field.
     promised = checked_by(config for config in configs if not config.expected.property) - {"TypeOK"}
-    has_new_model = any(change.file.startswith("model/") for change in impact.python)
-    only_in_python = impact.changed_predicates - impact.changed_formulas if has_new_model else set()
     for old in configs:
         new, names = successor(old, impact), sorted(checked_by([old]) & promised)
         if (name := old.expected.property) is None:
             steps = new if new and has_all_runs(old, new, impact) else revived(old, impact)
             yield _Check(_uncovered(old, steps, names, is_run=steps is new), partial(_check_steps, old, steps))
-            predicates = sorted(only_in_python & checked_by([steps]) & promised)
+            predicates = sorted(_changed_only_in_python(impact) & checked_by([steps]) & promised)
             yield _Check(predicates, partial(_check_predicates, steps, impact.protocol, old_root))
         elif name in promised and new and (today := new.expected.property) in new.safety:
             names = [name] if name in old.safety and meaning(old, name) != meaning(new, today) else []
             yield _Check(names, partial(_check_counterexample, old, new))
+
+
+def _changed_only_in_python(impact: Impact) -> set[str]:
+    has_new_model = any(change.file.startswith("model/") for change in impact.python)
+    return impact.changed_predicates - impact.changed_formulas if has_new_model else set()
+
+
+def _new_config_checks(impact: Impact, old_root: Path, results: Results) -> Iterator[_Check]:
+    """Yield the checks of the configurations with new values, and of those that were derived for a new constant."""
+    derived = (config for it in beyond.find_new_constants([impact]) for config in beyond.derived_configs(it))
+    searched = [config for config in derived if config.name in results.searches]
+    for new in sorted((*impact.configs, *searched), key=size):
+        if (old := _as_in_base(new, impact)) and (new.time != "long" or new.name in results.searches):
+            names = sorted(checked_by([old]) - {"TypeOK"})
+            find_broken = partial(_check_steps, old, new)
+            yield _Check(_uncovered(old, new, names, is_run=True), partial(_kept_by_base, old, find_broken))
+            find_broken = partial(_check_predicates, new, impact.protocol, old_root)
+            predicates = sorted(_changed_only_in_python(impact) & checked_by([new]) & {*names})
+            yield _Check(predicates, partial(_kept_by_base, old, find_broken))
+
+
+def _as_in_base(new: Config, impact: Impact) -> Config | None:
+    """Return the configuration for the base revision's modules, with all that was promised of its specification.
+
+    Return None if it must be violated, or if the base revision has it already.
+    """
+    kind = new.module, new.specification, None
+    alike = [old for old in impact.old_configs if (old.module, old.specification, old.expected.property) == kind]
+    if new.expected.property or not alike:
+        return None
+    if any((revived(old, impact).constants, old.without) == (revived(new, impact).constants, new.without) for old in alike):
+        return None
+    nearest = min(alike, key=lambda old: (old.without != new.without, len(old.replaced.keys() ^ new.replaced.keys())))
+    promised = {
+        key: tuple(dict.fromkeys(name for old in alike for name in getattr(old, key)))
+        for key in ("invariants", "action_properties", "properties")
+    }
+    refines = next((old.refines for old in alike if old.refines), "")
+    return replace(nearest, name=new.name, time=new.time, constants=new.constants, refines=refines, **promised)
+
+
+def _kept_by_base(
+    old: Config, find_broken: Callable[[Sequence[str]], Iterator[Weakening]], names: Sequence[str]
+) -> Iterator[Weakening]:
+    """Leave out what the base revision's own steps violate, too. It was not promised for these nodes and faults."""
+    for weakening in find_broken(names):
+        if tlc.run(replace(formulas.checking(old, [weakening.name]).job(), coverage=False)).verdict != VIOLATED:
+            yield weakening
 
 
 def _uncovered(old: Config, steps: Config, names: Sequence[str], *, is_run: bool) -> list[str]:
@@ -90,7 +138,7 @@ def _check_steps(old: Config, steps: Config, names: Sequence[str]) -> Iterator[W
     culprit = names[0] if len(names) == 1 else (result.violates or "").removeprefix(BASE)
     if culprit in names:
         fairness = ", under the base revision's fairness" if formulas.has_other_fairness(old, steps) else ""
-        yield _weakening(culprit, result, f"today's steps violate it in the base revision's `{old.name}`{fairness}")
+        yield _weakening(culprit, result, f"today's steps violate its old version in `{old.name}`{fairness}")
         groups = [[name for name in names if name != culprit]]
     else:  # TLC names no temporal property, and none that it cannot evaluate.
         groups = [[name] for name in names]
