@@ -23,7 +23,7 @@ from rallypoint.cli.shared.spaces import set_option
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla import SPEC_DIR, find_file
 from rallypoint.tla.tools import lazy_functions
-from rallypoint.tla.tools.editor import refuse_state_properties, select_in, specifications
+from rallypoint.tla.tools.editor import FileConfig, find_undefined, refuse_state_properties, select_in, specifications
 from rallypoint.tla.tools.faults import FaultChoice, Tally, is_weighted, with_budgets
 from rallypoint.tla.tools.instances import INSTANCES, PROTOCOLS, SIMULATED_DEPTH, instance
 from rallypoint.tla.tools.manifest import Config, Counts, changed, load_manifest
@@ -205,7 +205,7 @@ def command(
         for line in _describe_checked(group, subject):
             console.print(line)
     console.print(_explain_verdict(outcomes, simulation))
-    warnings = _find_warnings(outcomes) if spec_dir else []
+    warnings = [*_describe_undefined(chosen, spec_dir), *_find_warnings(outcomes)] if spec_dir else []
     for warning in warnings:
         console.print(Text(f"warning: {warning}", "yellow"), soft_wrap=True)
     version = max((outcome.result.version for outcome in outcomes), default="")
@@ -336,6 +336,14 @@ def _outcome(config: Config, result: TlcResult, mode: Mode) -> Outcome:
     # There are no counts to compare. A random walk may miss a violation, or find another one than a search does.
     is_unexpected = result.verdict == "violated" and (mode.expects_nothing or config.expected.verdict == "holds")
     return Outcome(config, result, [f"{config.violated(result)} violated"] if is_unexpected else [])
+
+
+def _describe_undefined(configs: Sequence[Config], folder: Path) -> Iterator[str]:
+    """Name the definitions without which the manifest's entries were checked."""
+    names = {config.name for config in configs if not isinstance(config, FileConfig)}
+    undefined = {name for entry in load_manifest() if entry.name in names for name in find_undefined(entry, folder)}
+    if undefined:
+        yield f"not checked, because the modules in {folder} do not define them: {', '.join(sorted(undefined))}"
 
 
 def _find_warnings(outcomes: Sequence[Outcome]) -> list[str]:

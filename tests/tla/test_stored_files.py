@@ -1,15 +1,18 @@
 """Stored manifests and cfg files still run on today's specifications."""
 
 import re
-from dataclasses import replace
+from dataclasses import make_dataclass, replace
 
 import pytest
 from samples import slow_except
 from stored_data import stored
 
+from rallypoint.cli.main import main
 from rallypoint.cli.shared import spaces
+from rallypoint.spec.protocols import STORE
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import tlc
+from rallypoint.tla.tools.constants import Constants
 from rallypoint.tla.tools.editor import select_in
 from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.modules import declared
@@ -87,6 +90,19 @@ def test_a_stored_copy_of_the_modules_defines_all_that_its_configurations_name(s
     for config in select_in(stored_modules, load_manifest(), sorted(names), []):
         named, source = {*config.invariants, *config.tlc_properties, *config.replaced.values()}, config.source()
         assert [name for name in named if name not in source] == [], config.name
+
+
+@pytest.mark.ci
+def test_a_property_that_a_copy_lacks_is_named(stored_modules, capsys):
+    assert main(["tlc", "lost-lease", "--spec-dir", str(stored_modules)]) == 0
+    assert re.search(r"warning: not checked, .*LastCallIsKept", capsys.readouterr().out)
+
+
+def test_a_new_constant_needs_only_a_default_in_the_model(tmp_path, monkeypatch):
+    (tmp_path / "Store.tla").write_text("---- MODULE Store ----\nCONSTANTS\n    Unit\nSpec == TRUE\n====\n")
+    monkeypatch.setattr(STORE.twin, "CONSTANTS", Constants(make_dataclass("Rules", [("unit", int, 7)])))
+    entry = next(it for it in load_manifest() if it.module == "Store")
+    assert "CONSTANT Unit = 7" in replace(entry, spec_dir=tmp_path).job().cfg
 
 
 @pytest.mark.ci

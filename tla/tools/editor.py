@@ -21,11 +21,6 @@ from rallypoint.tla.tools.tlc import Job
 
 STEPS = re.compile(r"\[\]\[(.*)\]_(vars|<<.*?>>)")
 _LEVEL_OF_STATES = "1"
-_LATER_DEFINITIONS = (
-    *("StopHasCause", "ResultsOf", "OneTokenPerState", "UnguardedRoundIsBroken"),
-    *("RoundStays", "AnswersAreTrue", "LastCallIsKept", "NobodyIsLeftOut", "CloseTakesEffect"),
-)
-"""The manifests name these, but a stored copy of the modules may lack them, and is then checked without them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,11 +119,21 @@ def refuse_state_properties(config: Config) -> None:
             raise UnusableError(what, config.file.file, f"write INVARIANT {name}")
 
 
+def find_undefined(entry: Config, folder: Path) -> list[str]:
+    """Return what an entry of the manifest names, but the modules in a folder lack, as an earlier copy of them may.
+
+    The entry is checked without these, so they never include a property that it must violate.
+    """
+    words = set(re.findall(r"\w+", replace(entry, spec_dir=folder).source()))
+    properties = [name for name in entry.safety if name not in words and name != entry.expected.property]
+    return properties + [name for name, other in entry.replaced.items() if words.isdisjoint((name, other))]
+
+
 def _in_folder(config: Config, folder: Path) -> Config:
     moved = replace(config, spec_dir=folder, counts=Counts(), expected=replace(config.expected, steps=None))
     if find_file(f"{module_name(config)}.cfg", folder).is_file():
         return _read(moved, module_name(config))
-    missing = {name for name in _LATER_DEFINITIONS if name not in moved.source()}
+    missing = find_undefined(config, folder)
     invariants = tuple(name for name in moved.invariants if name not in missing)
     of_steps = tuple(name for name in moved.action_properties if name not in missing)
     replaced = {name: other for name, other in moved.replaced.items() if name not in missing}

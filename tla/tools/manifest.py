@@ -34,6 +34,7 @@ from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
 from rallypoint.model.errors import UnusableError
+from rallypoint.spec.protocols import MODELLED
 from rallypoint.tla import find_file, find_files
 from rallypoint.tla.tools.constants import field_name
 from rallypoint.tla.tools.modules import declared, settable, sources, uncommented
@@ -49,24 +50,6 @@ LARGE = 20_000
 
 TIMEOUT_S: Mapping[TimeClass, float] = {"quick": 300.0, "full": 300.0, "long": 3600.0}
 """How long a run of each class may take before it counts as a failed harness."""
-
-LATER_JOB_CONSTANTS: Mapping[str, int] = {
-    "Unit": 1,
-    "PortCount": 2,
-    **dict.fromkeys(("Hangs", "Blocks", "Outages", "LostReplies", "Stalls", "BadAddresses", "Probes"), 0),
-}
-"""The values for a configuration that was written for the first ``Job.tla``, which did not have these constants.
-
-The module cannot define them itself, because ``INSTANCE Job WITH`` substitutes only what is declared.
-"""
-_LATER_CONSTANTS: Mapping[str, Mapping[str, Constant]] = {
-    "Job": LATER_JOB_CONSTANTS,
-    "Rendezvous": {"Addresses": False, "Delays": 0},
-    "Rendezvous3": {"Addresses": False, "LateGrants": 0},
-    "Handover": {"HasAfterStep": False, "Drains": 0, "GiveUps": 0},
-    "Lifetime": {"MayDie": False, "EarlyWord": False, "LateStop": False, "MayEnd": False, "EarlyDismissal": False},
-    "Store": {"Theirs": [], "Expiries": 0},
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,15 +142,17 @@ class Config:
         )
 
     def _with_later_constants(self, cfg: str) -> str:
-        """Add the constants that a stored cfg file lacks.
+        """Add the constants that a stored cfg file lacks, with the defaults that the model gives them.
 
+        The module cannot define them itself, because ``INSTANCE Job WITH`` substitutes only what is declared.
         A name that a module defines is left out, because TLC would override the definition.
         """
         source = self.source()
         given = {*re.findall(r"\w+", uncommented(cfg)), *re.findall(r"\b(\w+)\s*==", source)}
         missing, modules = set(declared(source)) - given, sources(self.spec_dir, self.module)
-        later = (pair for module, values in _LATER_CONSTANTS.items() if module in modules for pair in values.items())
-        lines = (f"CONSTANT {name} = {_constant(value)}" for name, value in later if name in missing)
+        twins = (protocol.twin for protocol in MODELLED if missing and protocol.module in modules)
+        later = {name: value for twin in twins for name, value in twin.CONSTANTS.defaults().items()}
+        lines = (f"CONSTANT {name} = {_constant(value)}" for name, value in later.items() if name in missing)
         return "\n".join((cfg, *lines))
 
     def violated(self, result: TlcResult) -> str | None:

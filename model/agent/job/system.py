@@ -84,7 +84,7 @@ class Config:
     """The nodes that run another command."""
     late: tuple[int, ...] = ()
     """The nodes that start only after the job has ended."""
-    ports: int = 1
+    ports: int = 2
     """How many ports the workers' store may use."""
     unguarded_blocks: bool = False
     """Whether an agent can be blocked while its guard is dead. The proof assumes that it cannot."""

@@ -22,9 +22,8 @@ CONSTANTS = Constants(Config, Rules, Budget, min_nodes="Min", max_nodes="Max", n
 
 def model_config(config: manifest.Config) -> Config:
     """Return the model's configuration with the constants of a manifest entry."""
-    constants = {**manifest.LATER_JOB_CONSTANTS, **config.constants}
-    rules, budget = CONSTANTS.build(without(*config.without), constants), CONSTANTS.build(Budget, constants)
-    return CONSTANTS.build(Config, constants, rules=rules, budget=budget)
+    rules = CONSTANTS.build(without(*config.without), config.constants)
+    return CONSTANTS.build(Config, config.constants, rules=rules, budget=CONSTANTS.build(Budget, config.constants))
 
 
 def tla_state(config: Config, state: State) -> tla.State:
