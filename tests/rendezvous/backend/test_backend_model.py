@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 
 import etcd
 import pytest
-from lossy_network import LossyNetwork, is_read
+from lossy_network import LossyNetwork, is_read, is_write
 
 from rallypoint.impl.etcd_rendezvous_backend import EtcdRendezvousBackend
 from rallypoint.impl.etcd_server import EtcdServer
@@ -46,6 +47,12 @@ def write_with_impossible_token(clients: Clients) -> object:
     return clients.lossy.set_state(b"ours", "text")
 
 
+def swap_with_a_stale_token(clients: Clients) -> object:
+    _, token, _ = clients.peer.set_state(b"peer's")
+    clients.peer.set_state(b"peer's", token)
+    return clients.lossy.set_state(b"ours", token)
+
+
 def swap_and_lose_the_reply(clients: Clients) -> object:
     _, token, _ = clients.peer.set_state(b"peer's")
     with clients.network.losing("reply to write"):
@@ -58,10 +65,15 @@ def create_and_lose_the_reply_and_the_state(clients: Clients) -> object:
 
 
 def create_beside_a_state_that_vanishes(clients: Clients) -> object:
-    """The state vanishes between the read that finds it, and the read that is to return it."""
-    clients.peer.set_state(b"peer's")
-    with clients.network.interrupting(lambda request: is_read(request) and request.number == 1, clients.delete):
-        return create(clients)
+    """A rival's state is in the way of the creation, and vanishes before the read that is to return it."""
+    with ExitStack() as later:
+
+        def create_first() -> None:
+            clients.peer.set_state(b"peer's")
+            later.enter_context(clients.network.interrupting(is_read, clients.delete))
+
+        with clients.network.interrupting(is_write, create_first):
+            return create(clients)
 
 
 def create_beside_a_reader(clients: Clients) -> object:
@@ -131,7 +143,7 @@ SCENARIOS: dict[str, Scenario] = {
     "swap": swap_and_lose_the_reply,
     "settle": lambda clients: create_and_lose_the_reply_and_the_state(clients)[0],
     "find": swap_and_lose_the_reply,
-    "current": lambda clients: (clients.peer.set_state(b"peer's"), create(clients))[1],
+    "current": swap_with_a_stale_token,
     "confirm": create,
     "find_confirmation": create_beside_a_reader,
     "help": read_a_state_whose_creator_is_slow,
