@@ -209,13 +209,21 @@ def is_healthy(config: Config, state: State) -> bool:
 
 
 def answers_are_true(config: Config, state: State) -> bool:
-    """A member of a healthy round is told only of waiting nodes. One whose job has failed or left it must stop."""
+    """A member of a healthy round is told only of waiting nodes. One whose job has failed or left it must stop.
+
+    One in whose round the run was closed without a failure may finish.
+    """
     members = members_of(state)
     if not members:
         return True
     healthy = _document(config, state) if is_healthy(config, state) else None
     outcome, final = _outcome(config, state), _final_round(config, state)
+    marker = closed_marker(config.rules, state.store.keys.nodes)
     for worker in members:
+        if marker and marker.outcome != FAILED and marker.version == str(worker.version):
+            results = system.results_of(config, state.store, worker)
+            if results["num_nodes_waiting"] or results["is_round_over"] or results["should_abort_wait"]:
+                return False
         if healthy and worker.id in healthy.document.members:
             has_room = len(healthy.document.members) < system.rules_of(config, worker).max_workers
             waiting = healthy.document.waiting if has_room else 0

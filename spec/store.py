@@ -56,12 +56,19 @@ def no_late_effect(config: Config, state: State) -> bool:
     )
 
 
+def _is_lost_set(state: State, slot: int, client: Client) -> bool:
+    later = (change for change in state.store.changes if change.at > state.store.began[slot])
+    is_explained = any(change.name == "set" or change.value in (None, client.call.argument) for change in later)
+    return client.call.name == "set" and client.outcome in (READ, WRITTEN) and not is_explained
+
+
 def result_is_true(config: Config, state: State) -> bool:
     """A call that returns has written if and only if it says so, and over the value that its result is computed from.
 
     ``set`` and ``discard_many`` return nothing. They may also end because another client's write has superseded them.
+    But no ``set`` is lost: since its start, some ``set`` has written, or the key has been deleted or got its value.
     """
-    return all(
+    return not any(_is_lost_set(state, slot, client) for slot, client in enumerate(_clients(state))) and all(
         [change.found for change in effects_of(state.store, client.mark)]
         == ([client.old.value] if client.outcome == WRITTEN else [])
         for client in _clients(state)

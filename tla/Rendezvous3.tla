@@ -981,7 +981,8 @@ RoundStays ==
           \/ \E i \in Slots : MeetAgain(i)]_vars
 
 \* A member of a healthy version is told only of the nodes that wait, and its shutdown() closes the run. A member whose
-\* job has failed, or goes on without it, is told to stop waiting for its peers.
+\* job has failed, or goes on without it, is told to stop waiting for its peers. One in whose version the
+\* run was closed without a failure is not, because its peers may still be finishing their work.
 AnswersAreTrue ==
     \A i \in Members :
         LET r == ResultsOf(w[i])
@@ -991,6 +992,8 @@ AnswersAreTrue ==
             /\ (IF IsClosed THEN Told(store) = "failed"
                 ELSE store.doc.status = "final" /\ Number(store.doc) # w[i].version) =>
                   r.is_round_over /\ r.should_abort_wait
+            /\ IsClosed /\ Told(store) # "failed" /\ store.closed[3] = w[i].version =>
+                  r.num_nodes_waiting = 0 /\ ~r.is_round_over /\ ~r.should_abort_wait
 
 \* Is the leader about to freeze a version that is not full?
 EndsLastCall(x) == x.pc = "freeze" /\ Len(Candidates(x, x.seen)) < MaxOf(x.id)

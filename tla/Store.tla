@@ -329,7 +329,7 @@ Init ==
                last |-> IF Filled THEN 1 ELSE 0,    \* etcd's index
                changes |-> <<>>,                    \* the events of the key
                forgotten |-> 0,                     \* the events up to this index are gone from the history
-               began |-> [i \in Slots |-> 0],       \* for the refinement, etcd's index at the start of a set
+               began |-> [i \in Slots |-> 0],       \* for the properties, etcd's index at the start of a set
                fences |-> [i \in Slots |-> <<0, 0>>]]   \* on v3, the index of each fence, and the mark that it holds
     /\ c = [i \in Slots |-> Fresh] /\ flying = {} /\ abandoned = {}
     /\ left = [calls |-> Calls, lost_replies |-> LostReplies, delays |-> Delays, forgettings |-> Forgettings,
@@ -379,11 +379,15 @@ NoLateEffect ==
 
 \* A call that returns has written if and only if it says so, and over the value that its result is computed from.
 \* set and discard_many return nothing. They may also end because another client's write has superseded them.
+\* But no set is lost: since its start, some set has written, or the key has been deleted or got the value of that set.
 ResultIsTrue ==
     \A i \in Slots :
-        c[i].outcome \in {"read", "written"} /\ c[i].call.name \notin {"set", "discard_many"} =>
+        /\ c[i].outcome \in {"read", "written"} /\ c[i].call.name \notin {"set", "discard_many"} =>
             /\ Cardinality(EffectsOf(etcd, c[i].mark)) = IF c[i].outcome = "written" THEN 1 ELSE 0
             /\ \A change \in EffectsOf(etcd, c[i].mark) : change.found = c[i].old.value
+        /\ c[i].outcome \in {"read", "written"} /\ c[i].call.name = "set" =>
+            \E change \in Changes(etcd) :
+                change.at > etcd.began[i] /\ (change.name = "set" \/ change.value \in {None, c[i].call.argument})
 
 \* A call ends in doubt only on v2, and only if etcd has forgotten an event of the key since the call's read.
 \* Besides, the key's latest event is not the call's own.

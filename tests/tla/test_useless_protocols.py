@@ -15,10 +15,12 @@ from rallypoint.model.dynamic import worker as dynamic
 from rallypoint.model.etcd import worker as etcd
 from rallypoint.model.etcd3 import membership as membership3
 from rallypoint.model.etcd3 import worker as etcd3
+from rallypoint.model.store import operation as store
 from rallypoint.spec.protocols import PROTOCOLS, of_module
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import tlc
 from rallypoint.tla.tools.manifest import Expected, load_manifest, select
+from rallypoint.tla.tools.modules import sources
 
 
 class Mistake(NamedTuple):
@@ -56,6 +58,15 @@ def reports_a_waiter(machine):
     return machine, "membership_status", lambda *_: MembershipStatus(waiting=1, stale=False, reason="")
 
 
+def aborts_waits_in_a_closed_run(machine):
+    should_abort_wait = machine.should_abort_wait
+
+    def aborts(rules, worker, view):
+        return machine.is_closed(rules, view) or should_abort_wait(rules, worker, view)
+
+    return machine, "should_abort_wait", aborts
+
+
 MISTAKES = {
     "a waiter that loses its key deletes the round": Mistake(
         "lost-lease",
@@ -86,6 +97,18 @@ MISTAKES = {
     ),
     "dynamic: a waiter is reported that does not exist": Mistake(
         "dynamic-crash", "AnswersAreTrue", ("ELSE Spares(x, d)\n", "ELSE 1\n"), reports_a_waiter(dynamic)
+    ),
+    "v3: closing a run aborts the members' waits": Mistake(
+        "v3-closing",
+        "AnswersAreTrue",
+        ("IF store.closed # None THEN ~MayFinish(x) ELSE", "IF store.closed # None THEN TRUE ELSE"),
+        aborts_waits_in_a_closed_run(etcd3),
+    ),
+    "store: PyTorch's add supersedes a set": Mistake(
+        "store-number-beside-pytorch",
+        "ResultIsTrue",
+        (" /\\ (entry.is_created \\/ entry.value = Meaning!Empty)", ""),
+        (store, "_is_from_set", lambda entry: entry.value is not None and not entry.mark),
     ),
     "there is no last call": Mistake(
         "lost-lease",
@@ -153,7 +176,7 @@ def config_of(mistake):
         key: tuple(name for name in getattr(config, key) if name == mistake.violates)
         for key in ("invariants", "action_properties")
     }
-    return replace(config, expected=Expected("violated", mistake.violates), **kept)
+    return replace(config, expected=Expected("violated", mistake.violates), refines="", **kept)
 
 
 @pytest.mark.parametrize("name", MISTAKES)
@@ -167,6 +190,8 @@ def test_the_model_objects_to_the_mistake(name, monkeypatch):
 def test_tlc_objects_to_the_mistake_after_as_many_steps(name, monkeypatch, tmp_path):
     mistake = MISTAKES[name]
     config = config_of(mistake)
+    for module, text in sources(SPEC_DIR, config.module).items():
+        (tmp_path / f"{module}.tla").write_text(text, encoding="utf-8")
     text = (SPEC_DIR / f"{config.module}.tla").read_text(encoding="utf-8")
     assert text.count(mistake.tla[0]) == 1
     (tmp_path / f"{config.module}.tla").write_text(text.replace(*mistake.tla), encoding="utf-8")
