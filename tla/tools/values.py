@@ -60,6 +60,10 @@ class Fn(Mapping[Any, Value]):
     def __hash__(self) -> int:
         return self._hash
 
+    def __reduce__(self) -> tuple[type[Fn], tuple[dict[Any, Value]]]:
+        """Pickle it without its hash, which differs from one process to the next."""
+        return type(self), (self._items,)
+
     def __eq__(self, other: object) -> bool:
         if self is other:
             return True

@@ -9,7 +9,7 @@ from typing import Any
 from rallypoint.cli.check.rows import Row, checking
 from rallypoint.cli.shared import sampling, spaces
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.verdicts import NOT_CHECKED
+from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
 from rallypoint.tla.tools.manifest import Config, Counts
 from tools.review.impact import Impact
 from tools.review.plan import Plan, size
@@ -49,12 +49,13 @@ def walk(impact: Impact, results: Results, on_progress: Callable[[str], None]) -
     if not (impact.python and protocol in sampling.SAMPLED):
         return
     on_progress(f"{protocol.title}: random walks")
-    what = "drawn constants"
+    what, inputs = "drawn constants", results.memory.of_models(f"walks {protocol.name}", impact.configs)
     try:
-        found = results.samples[protocol.name] = sampling.sample(protocol)
+        found = results.memory.call(inputs, lambda: sampling.sample(protocol), lambda it: it.verdict == HOLDS)
     except UnusableError as error:
         results.add(Row(WALKS, what, "", NOT_CHECKED, detail=str(error), subject=protocol.title))
     else:
+        results.samples[protocol.name] = found
         results.add(Row(WALKS, what, found.size, found.verdict, found.seconds, found.detail, protocol.title))
 
 
@@ -65,11 +66,21 @@ def search_long_liveness(plan: Plan, results: Results, on_progress: Callable[[st
             on_progress(f"{plan.title}: searching {config.name}")
             found = None
             with checking(plan.title, LIVENESS, config.name) as row:
-                if (found := _search(replace(config, counts=Counts()))) and found.runs:
+                if (found := _search(replace(config, counts=Counts()), results)) and found.runs:
                     row.detail = f"{found.verdict}; mend it, or its clause"
                     results.counterexamples.append(found)
             if found or row.detail:
                 results.add(row)
+
+
+def report_unset(constant: NewConstant, results: Results) -> None:
+    """Add a row if no configuration gives the constant another value than its default."""
+    if not constant.configs:
+        todo = f"add a configuration that must hold with another value than {constant.default}"
+        detail = f"TLA+ and the model are compared only at its default; {todo}"
+        results.add(
+            Row(CONSTANTS, constant.name, "", NOT_CHECKED, detail=detail, subject=constant.impact.protocol.title)
+        )
 
 
 def check_constant(constant: NewConstant, results: Results, on_progress: Callable[[str], None]) -> None:
@@ -79,21 +90,17 @@ def check_constant(constant: NewConstant, results: Results, on_progress: Callabl
     left out, because each configuration chooses the faults under which its property is promised.
     """
     protocol, name = constant.impact.protocol, constant.name
-    if not constant.configs:
-        todo = f"add a configuration that must hold with another value than {constant.default}"
-        detail = f"TLA+ and the model are compared only at its default; {todo}"
-        results.add(Row(CONSTANTS, name, "", NOT_CHECKED, detail=detail, subject=protocol.title))
     if name in constant.impact.budgets:
         return
     for config in derived_configs(constant):
         on_progress(f"{protocol.title}: searching {config.name}")
         found = None
         with checking(protocol.title, LIVENESS, config.name) as row:
-            found = _search(config)
+            found = _search(config, results)
             if found and found.runs:
                 row.detail = f"{found.verdict}, but not with {name} = {constant.default}; mend it, or its clause"
         if found and found.runs:
-            control = _search(replace(config, constants={**config.constants, name: constant.default}))
+            control = _search(replace(config, constants={**config.constants, name: constant.default}), results)
             if not control or control.runs:  # The property is not promised for these bounds.
                 continue
             results.counterexamples.append(found)
@@ -105,10 +112,10 @@ def check_constant(constant: NewConstant, results: Results, on_progress: Callabl
             return
 
 
-def _search(config: Config) -> spaces.Found | None:
+def _search(config: Config, results: Results) -> spaces.Found | None:
     """Return None if the constants do not fit together, or if the search would be long."""
     try:
-        found = spaces.explore(config, max_states=MAX_LIVENESS_STATES)
+        found = results.memory.explore(config, MAX_LIVENESS_STATES)
     except (UnusableError, ValueError):
         return None
     return found if found.complete else None

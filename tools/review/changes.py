@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import difflib
 import io
+import os
 import re
 import subprocess
 import tarfile
@@ -112,6 +113,15 @@ def changed_files(commit: str) -> list[str]:
     tracked = _git("diff", "--name-only", "--no-renames", "-z", commit)
     new = _git("ls-files", "--others", "--exclude-standard", "-z")
     return sorted(set((tracked + new).decode(errors="replace").split("\0")) - {""})
+
+
+def list_files() -> list[str]:
+    """Return all files that git does not ignore."""
+    return sorted(set(os.fsdecode(_git("ls-files", "--cached", "--others", "--exclude-standard", "-z")).split("\0")))
+
+
+def find_git_path(name: str) -> Path:
+    return ROOT / os.fsdecode(_git("rev-parse", "--git-path", name)).strip()
 
 
 def changed_scenarios(commit: str) -> str:

@@ -13,7 +13,7 @@ import sys
 import tempfile
 import threading
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
@@ -57,6 +57,7 @@ class Execution:
         self.unexecuted: dict[str, list[int]] = {}
         """The numbers of those lines, for each file that has any."""
         self._lock = threading.Lock()
+        self._thread = threading.local()
         self._sources: dict[str, Source] = {}
         self._arcs: dict[str, set[Arc]] = defaultdict(set)
         self._readers: dict[str, list[_Reader]] = {}
@@ -129,6 +130,25 @@ class Execution:
                 subprocess.run(command, env=environment, capture_output=True, timeout=IMPORT_TIMEOUT_S, check=True)
 
     @contextmanager
+    def recording(self) -> Iterator[dict[str, set[Arc]]]:
+        """Yield what this thread's measurements find during the block, for each file that they cover throughout."""
+        found: dict[str, set[Arc]] = {}
+        self._thread.found = found
+        try:
+            yield found
+        finally:
+            del self._thread.found
+        with self._lock:
+            for file in self._with_readers(self.unexecuted):
+                found.setdefault(file, set())
+
+    def replay(self, recorded: Mapping[str, set[Arc]], files: Collection[str]) -> bool:
+        """Count what an earlier review has recorded in these unchanged files. Return whether it has covered enough."""
+        with self._lock:
+            self._count({file: arcs for file, arcs in recorded.items() if file in files})
+            return all(file in recorded for file in self._with_readers(self.unexecuted) if file in files)
+
+    @contextmanager
     def _settings_file(self, more: str = "") -> Iterator[Path]:
         with tempfile.TemporaryDirectory(prefix="rallypoint-review-", ignore_cleanup_errors=True) as folder:
             settings = Path(folder, "coveragerc")
@@ -137,8 +157,15 @@ class Execution:
             yield settings
 
     def _add(self, data: CoverageData) -> None:
-        for file in self._with_readers(self.unexecuted):
-            self._arcs[file].update(data.arcs(str((ROOT / file).resolve())) or ())
+        files = self._with_readers(self.unexecuted)
+        found = {file: set(data.arcs(str((ROOT / file).resolve())) or ()) for file in files}
+        for file, arcs in found.items():
+            getattr(self._thread, "found", {}).setdefault(file, set()).update(arcs)
+        self._count(found)
+
+    def _count(self, found: Mapping[str, set[Arc]]) -> None:
+        for file, arcs in found.items():
+            self._arcs[file].update(arcs)
         for file, lines in self.unexecuted.items():
             elsewhere: dict[str, bool] = defaultdict(bool)
             for reader in self._readers[file]:

@@ -7,7 +7,6 @@ Each configuration of a plan gets its rows, whether it runs or not.
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -20,7 +19,6 @@ from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLAT
 from rallypoint.tla.tools.graph import Graph, compare
 from rallypoint.tla.tools.manifest import Config
 from rallypoint.tla.tools.output import TlcResult
-from rallypoint.tla.tools.tlc import state_graphs
 from tools.review.compared_results import find_uncompared
 from tools.review.impact import evaluates, has_same_size
 from tools.review.plan import MAX_GRAPH_STATES, Plan, size
@@ -79,9 +77,9 @@ def _limit(config: Config) -> int:
 
 def _search(plan: Plan, config: Config, results: Results) -> None:
     found, limit = None, _limit(config)
-    with checking(plan.title, "model", config.name) as row, results.execution.measure():
+    with checking(plan.title, "model", config.name) as row:
         try:
-            found = spaces.explore(config, max_states=limit)
+            found = results.memory.explore(config, limit)
             row.detail = "; ".join(found.surprises())
         except UnusableError as error:
             row.detail = str(error)
@@ -196,7 +194,7 @@ def _run_tlc(
 ) -> Iterator[tuple[Config, tuple[Graph | None, Graph | None]]]:
     """Add the rows of each configuration as soon as TLC has ended, and yield it with TLC's graph and the model's."""
     wanted = [_has_graph(config) and size(config) <= MAX_GRAPH_STATES for config in configs]
-    runs = state_graphs([config.job() for config in configs], os.cpu_count() or 1, wanted)
+    runs = results.memory.state_graphs([config.job() for config in configs], wanted)
     for done, (index, result, of_tlc) in enumerate(runs, 1):
         on_progress(f"{plan.title}: TLC has checked {done} of {len(configs)} configurations")
         config, surprises = configs[index], configs[index].surprises(result)
@@ -216,9 +214,9 @@ def _compare_sides(
     if not (found and found.complete):
         results.skip(plan.title, COMPARISON, config, "the model gave no complete graph")
         return None
-    with checking(plan.title, COMPARISON, config.name) as row, results.execution.measure():
+    with checking(plan.title, COMPARISON, config.name) as row:
         if size(config) <= MAX_GRAPH_STATES:
-            of_model = spaces.graph(config)
+            of_model = results.memory.graph(config)
             row.detail = compare(of_tlc, of_model) if of_tlc else ""
         else:
             row.size = "only the numbers of states and edges"
@@ -233,7 +231,8 @@ def _compare_sides(
 
 def _old_graphs(plan: Plan, configs: Sequence[Config], results: Results) -> dict[str, Graph | None]:
     graphs = {}
-    for index, result, graph in state_graphs([it.job(checking=False) for it in configs], os.cpu_count() or 1):
+    jobs = [config.job(checking=False) for config in configs]
+    for index, result, graph in results.memory.state_graphs(jobs, [True] * len(jobs)):
         graphs[configs[index].name] = graph
         if graph is None:
             results.skip(plan.title, "old graph", configs[index].name, f"TLC gave none ({result.reason})")

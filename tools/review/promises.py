@@ -30,6 +30,7 @@ from tools.review import beyond, formulas
 from tools.review.changes import module_name
 from tools.review.formulas import BASE, closure, meaning, module_of
 from tools.review.impact import Impact, checked_by
+from tools.review.memory import Memory
 from tools.review.plan import size
 from tools.review.results import PROMISES, Results, Weakening
 from tools.review.withdrawn import has_all_runs, revived, successor
@@ -47,8 +48,12 @@ def check_promises(impact: Impact, old_root: Path, results: Results, on_progress
     configs = sorted((config for config in impact.old_configs if config.time != "long"), key=size)
     checked: set[str] = set()
     broken: set[str] = set()
-    checks = *_page_checks(configs, impact), *_config_checks(configs, impact, old_root)
-    for check in (*checks, *_new_config_checks(impact, old_root, results)):
+    memory, of_new_configs = results.memory, _new_config_checks(impact, old_root, results)
+    for check in (
+        *_page_checks(configs, impact, memory),
+        *of_new_configs,
+        *_config_checks(configs, impact, old_root, memory),
+    ):
         if names := [name for name in check.names if name not in broken]:
             on_progress(f"{impact.protocol.title}: checking the base revision's {', '.join(names)}")
             checked.update(names)
@@ -59,19 +64,19 @@ def check_promises(impact: Impact, old_root: Path, results: Results, on_progress
         results.add(Row(PROMISES, name, "", HOLDS, subject=impact.protocol.title))
 
 
-def _config_checks(configs: Sequence[Config], impact: Impact, old_root: Path) -> Iterator[_Check]:
+def _config_checks(configs: Sequence[Config], impact: Impact, old_root: Path, memory: Memory) -> Iterator[_Check]:
     # TypeOK promises nothing, and must change with each new field.
     promised = checked_by(config for config in configs if not config.expected.property) - {"TypeOK"}
     for old in configs:
         new, names = successor(old, impact), sorted(checked_by([old]) & promised)
         if (name := old.expected.property) is None:
             steps = new if new and has_all_runs(old, new, impact) else revived(old, impact)
-            yield _Check(_uncovered(old, steps, names, is_run=steps is new), partial(_check_steps, old, steps))
+            yield _Check(_uncovered(old, steps, names, is_run=steps is new), partial(_check_steps, memory, old, steps))
             predicates = sorted(_changed_only_in_python(impact) & checked_by([steps]) & promised)
             yield _Check(predicates, partial(_check_predicates, steps, impact.protocol, old_root))
         elif name in promised and new and (today := new.expected.property) in new.safety:
             names = [name] if name in old.safety and meaning(old, name) != meaning(new, today) else []
-            yield _Check(names, partial(_check_counterexample, old, new))
+            yield _Check(names, partial(_check_counterexample, memory, old, new))
 
 
 def _changed_only_in_python(impact: Impact) -> set[str]:
@@ -82,15 +87,15 @@ def _changed_only_in_python(impact: Impact) -> set[str]:
 def _new_config_checks(impact: Impact, old_root: Path, results: Results) -> Iterator[_Check]:
     """Yield the checks of the configurations with new values, and of those that were derived for a new constant."""
     derived = (config for it in beyond.find_new_constants([impact]) for config in beyond.derived_configs(it))
-    searched = [config for config in derived if config.name in results.searches]
+    memory, searched = results.memory, [config for config in derived if config.name in results.searches]
     for new in sorted((*impact.configs, *searched), key=size):
         if (old := _as_in_base(new, impact)) and (new.time != "long" or new.name in results.searches):
             names = sorted(checked_by([old]) - {"TypeOK"})
-            find_broken = partial(_check_steps, old, new)
-            yield _Check(_uncovered(old, new, names, is_run=True), partial(_kept_by_base, old, find_broken))
+            find_broken = partial(_check_steps, memory, old, new)
+            yield _Check(_uncovered(old, new, names, is_run=True), partial(_kept_by_base, memory, old, find_broken))
             find_broken = partial(_check_predicates, new, impact.protocol, old_root)
             predicates = sorted(_changed_only_in_python(impact) & checked_by([new]) & {*names})
-            yield _Check(predicates, partial(_kept_by_base, old, find_broken))
+            yield _Check(predicates, partial(_kept_by_base, memory, old, find_broken))
 
 
 def _as_in_base(new: Config, impact: Impact) -> Config | None:
@@ -102,7 +107,9 @@ def _as_in_base(new: Config, impact: Impact) -> Config | None:
     alike = [old for old in impact.old_configs if (old.module, old.specification, old.expected.property) == kind]
     if new.expected.property or not alike:
         return None
-    if any((revived(old, impact).constants, old.without) == (revived(new, impact).constants, new.without) for old in alike):
+    if any(
+        (revived(old, impact).constants, old.without) == (revived(new, impact).constants, new.without) for old in alike
+    ):
         return None
     nearest = min(alike, key=lambda old: (old.without != new.without, len(old.replaced.keys() ^ new.replaced.keys())))
     promised = {
@@ -114,11 +121,11 @@ def _as_in_base(new: Config, impact: Impact) -> Config | None:
 
 
 def _kept_by_base(
-    old: Config, find_broken: Callable[[Sequence[str]], Iterator[Weakening]], names: Sequence[str]
+    memory: Memory, old: Config, find_broken: Callable[[Sequence[str]], Iterator[Weakening]], names: Sequence[str]
 ) -> Iterator[Weakening]:
     """Leave out what the base revision's own steps violate, too. It was not promised for these nodes and faults."""
     for weakening in find_broken(names):
-        if tlc.run(replace(formulas.checking(old, [weakening.name]).job(), coverage=False)).verdict != VIOLATED:
+        if memory.run_tlc(replace(formulas.checking(old, [weakening.name]).job(), coverage=False)).verdict != VIOLATED:
             yield weakening
 
 
@@ -131,8 +138,8 @@ def _uncovered(old: Config, steps: Config, names: Sequence[str], *, is_run: bool
     return [name for name in names if meaning(old, name) not in covered]
 
 
-def _check_steps(old: Config, steps: Config, names: Sequence[str]) -> Iterator[Weakening]:
-    result = tlc.run(formulas.job_with_base(old, steps, names))
+def _check_steps(memory: Memory, old: Config, steps: Config, names: Sequence[str]) -> Iterator[Weakening]:
+    result = memory.run_tlc(formulas.job_with_base(old, steps, names))
     if result.verdict == HOLDS:
         return
     culprit = names[0] if len(names) == 1 else (result.violates or "").removeprefix(BASE)
@@ -143,18 +150,18 @@ def _check_steps(old: Config, steps: Config, names: Sequence[str]) -> Iterator[W
     else:  # TLC names no temporal property, and none that it cannot evaluate.
         groups = [[name] for name in names]
     for group in filter(None, groups):
-        yield from _check_steps(old, steps, group)
+        yield from _check_steps(memory, old, steps, group)
 
 
-def _check_counterexample(old: Config, new: Config, names: Sequence[str]) -> Iterator[Weakening]:
+def _check_counterexample(memory: Memory, old: Config, new: Config, names: Sequence[str]) -> Iterator[Weakening]:
     """A protocol that is wrong on purpose reaches the states in which two versions of a property can differ."""
     today = new.expected.property or ""
-    result = tlc.run(formulas.job_with_base(old, new, names, beside=[today]))
+    result = memory.run_tlc(formulas.job_with_base(old, new, names, beside=[today]))
     if result.verdict != HOLDS and result.violates != today:
         yield _weakening(names[0], result, f"today's formula allows a run of `{new.name}` that the old one forbids")
 
 
-def _page_checks(configs: Sequence[Config], impact: Impact) -> Iterator[_Check]:
+def _page_checks(configs: Sequence[Config], impact: Impact, memory: Memory) -> Iterator[_Check]:
     """Yield a check for each changed one-page specification: a module whose ``Spec`` a configuration implements."""
     used = ((it.spec_dir, closure(it.spec_dir, it.module, *it.tlc_properties)) for it in configs)
     for page, folder in {module_of(it): folder for folder, found in used for it in found if it.name == "Spec"}.items():
@@ -162,7 +169,7 @@ def _page_checks(configs: Sequence[Config], impact: Impact) -> Iterator[_Check]:
             ({it.meaning for it in closure(place, page, "Spec")}, _read_bounds(place, page))
             for place in (folder, impact.spec_dir)
         )
-        yield _Check([page] if before != after else [], partial(_check_page, folder, impact.spec_dir))
+        yield _Check([page] if before != after else [], partial(_check_page, memory, folder, impact.spec_dir))
 
 
 def _find_runnable(folder: Path, page: str) -> str:
@@ -178,7 +185,7 @@ def _read_bounds(folder: Path, page: str) -> set[str]:
     return {*re.findall(r"^CONST.*", cfg, re.M), *(it.meaning for it in closure(folder, module, *names))}
 
 
-def _check_page(old_folder: Path, folder: Path, names: Sequence[str]) -> Iterator[Weakening]:
+def _check_page(memory: Memory, old_folder: Path, folder: Path, names: Sequence[str]) -> Iterator[Weakening]:
     """Each step of today's version must be one of the old version, within the bounds of the old cfg file."""
     [page] = names
     if not (module := _find_runnable(old_folder, page)) or not (folder / f"{module}.tla").is_file():
@@ -189,7 +196,7 @@ def _check_page(old_folder: Path, folder: Path, names: Sequence[str]) -> Iterato
         return
     cfg = (old_folder / f"{module}.cfg").read_text(encoding="utf-8")
     job = tlc.Job(folder, module, f"{cfg}\nPROPERTY {BASE}Spec", timeout_s=TIMEOUT_S["full"])
-    result = tlc.run(formulas.add_base(job, old_folder, cfg, ["Spec"]))
+    result = memory.run_tlc(formulas.add_base(job, old_folder, cfg, ["Spec"]))
     if result.verdict != HOLDS:
         yield _weakening(page, result, "today's version allows a run that the old one forbids")
 

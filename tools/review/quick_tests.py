@@ -113,8 +113,7 @@ class _Runner:
                 others[test] = Row(batch.kind, test, "", verdict, detail=f"{bracket}{parameters} {message}".strip())
                 self._add(others[test])
 
-        with self._results.execution.measured_python() as python:
-            code, output = run_pytest(python, batch, note, self._should_stop)
+        code, output = self._run_or_recall(batch, note)
         for test in sorted(passed.keys() - others.keys()):
             self._add(passed[test])
         if self._should_stop():
@@ -127,6 +126,28 @@ class _Runner:
                 self._add(Row(batch.kind, test, "", NOT_CHECKED, detail="it has changed, but it is slow; add `--all`"))
         elif not batch.is_spare:
             self.longer.update(batch.tests)
+
+    def _run_or_recall(self, batch: Batch, on_result: Callable[[str, str, str], None]) -> tuple[int | None, str]:
+        """Do what ``run_pytest`` does. A run is remembered only if each test has passed, and none is skipped."""
+        new: list[tuple[str, str, str]] = []
+
+        def note(test_id: str, verdict: str, message: str) -> None:
+            new.append((test_id, verdict, message))
+            on_result(*new[-1])
+
+        def run() -> tuple[int | None, str, list[tuple[str, str, str]]]:
+            with self._results.execution.measured_python() as python:
+                return *run_pytest(python, batch, note, self._should_stop), new
+
+        memory = self._results.memory
+        code, output, outcomes = memory.call(
+            memory.of_clone(f"tests {batch}"),
+            run,
+            lambda ended: ended[0] in (0, NO_TESTS_COLLECTED) and all(verdict == HOLDS for _, verdict, _ in new),
+        )
+        for outcome in () if new else outcomes:
+            on_result(*outcome)
+        return code, output
 
 
 def measure_subprocesses(batch: Batch, results: Results) -> None:

@@ -46,6 +46,7 @@ def to_json(review: ChangeReview) -> dict[str, Any]:
         "checks": list(map(asdict, review.results.rows)),
         "unexecuted_lines": review.results.execution.unexecuted,
         "scenarios": review.scenarios,
+        "reused": len(review.results.memory.reused),
         "left_out": review.results.left_out,
         "edited_clauses": [edited.clause.id for edited in review.edited_clauses],
         "new_configurations": [config.name for config in review.new_configs],
@@ -178,6 +179,8 @@ def _check_blocks(results: Results, *, has_tla_changed: bool) -> Iterator[Block]
     for row in results.rows:
         groups.setdefault((row.subject or "-", row.part), []).append(row)
     yield Table(("subject", "check", "result"), [(*group, headline(rows)) for group, rows in groups.items()])
+    if results.memory.reused:
+        yield f"Results that an earlier review has computed from the same inputs: {len(results.memory.reused)}."
     for row in (row for row in results.rows if row.part == beyond.WALKS and row.size):
         yield f"{row.subject}: {row.size}."
     unexpected = {found.config.name for found in results.counterexamples}

@@ -9,6 +9,8 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
+from subprocess import PIPE
 
 from rallypoint.cli.check.rows import Row, checking
 from rallypoint.cli.review import evidence
@@ -53,7 +55,7 @@ def search_properties(
         if config.name not in results.searches:
             on_progress(f"{clause.id}: searching {config.name}")
             with checking(clause.protocol.title, "model", config.name) as row:
-                found = results.searches[config.name] = spaces.explore(config)
+                found = results.searches[config.name] = results.memory.explore(config)
                 row.detail = "; ".join(found.surprises())
             results.add(row, config)
 
@@ -97,13 +99,16 @@ def check_vacuity(impact: Impact, results: Results, on_progress: Callable[[str],
     on_progress(f"{protocol.title}: reaching the premises of the properties")
     row = Row(VACUITY, f"python -m tools.vacuity {protocol.name}", "", HARNESS_FAILED, subject=protocol.title)
     command = [sys.executable, "-m", "tools.vacuity_report", protocol.name]
+    run = partial(subprocess.check_output, command, cwd=ROOT, stderr=PIPE, text=True, timeout=VACUITY_TIMEOUT_S)
+    of_tlc = results.memory.of_tlc("", [config.job() for config in impact.configs])
+    inputs = results.memory.of_models(row.what, (impact.configs, of_tlc.others))
     try:
-        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=VACUITY_TIMEOUT_S, check=True)
+        problems = results.memory.call(inputs, run)
     except subprocess.SubprocessError as error:
         said = error.stderr.strip() if isinstance(error, subprocess.CalledProcessError) else ""
         row.detail = said.rpartition("\n")[2] or str(error)
     else:
-        row.detail = " ".join(json.loads(done.stdout))
+        row.detail = " ".join(json.loads(problems))
         row.verdict = VIOLATED if row.detail else HOLDS
     results.of_premises[protocol] = row
     results.add(row)

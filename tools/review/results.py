@@ -14,6 +14,7 @@ from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLAT
 from rallypoint.spec.protocols import Protocol
 from rallypoint.tla.tools.manifest import Config
 from tools.review.execution import Execution
+from tools.review.memory import Memory
 
 PROMISES = "promises of the base"
 
@@ -68,6 +69,7 @@ class Results:
     accepted: Collection[str] = ()
     """The names of the weakenings that the reviewer has accepted."""
     execution: Execution = field(default_factory=Execution)
+    memory: Memory = field(default_factory=Memory)
     on_failure: Callable[[Row], None] | None = None
 
     @property

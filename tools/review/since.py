@@ -2,22 +2,24 @@
 
 The checks run in this order, and the first failure ends them:
 
-1. Each function, test and property that a clause names must exist. TLA+ and Python must declare the same names.
+1. Each function, test and property that a clause names must exist. TLA+ and Python must declare the same names. A
+   configuration must set each new constant, and a machine of the property test each new option.
 2. The models of the changed protocols search their configurations of up to 500 states.
 3. The generated files must be up to date.
-4. The tests start, and run in the background: the quick ones that execute the changed code, and a few simulated
-   examples of the stateful tests.
-5. A changed model takes random walks with many nodes, and is searched for liveness with each new constant.
-6. The models search their other configurations, the small long ones for liveness, and a few for each edited clause.
-7. Today's steps must keep the promises of the base revision. All broken ones are reported.
-8. TLC checks the crowded configurations, a few whose graph has changed, and enough to take every action. Their graphs
+4. If a property has changed, each case of each premise must be reached.
+5. The proofs and the tests start, and run in the background: the quick tests that execute the changed code, and a few
+   simulated examples of the stateful tests.
+6. A changed model takes random walks with many nodes, and is searched for liveness with each new constant.
+7. The models search their other configurations, the small long ones for liveness, and a few for each edited clause.
+8. Today's steps must keep the promises of the base revision. All broken ones are reported.
+9. TLC checks the crowded configurations, a few whose graph has changed, and enough to take every action. Their graphs
    are compared with the model's, and with the old ones. That also explains a search that has failed.
-9. The model and TLC validate one trace, in which three real nodes compete for two places on etcd. For the job, the
-   trace comes from simulated jobs. Stored traces must stay valid.
-10. If a property has changed, each case of each premise must be reached.
+10. The model and TLC validate one trace, in which three real nodes compete for two places on etcd. For the job, the
+    trace comes from simulated jobs. Stored traces must stay valid.
 11. TLC checks all other configurations that must hold, and their graphs are compared.
-12. The protocol's proof is reported. It has run in the background since the start, or is reused.
+12. The protocol's proof is reported.
 
+``memory.py`` says which results of an earlier review are reused.
 The first failure is printed at once. With ``--json -``, that line and the report go to stderr.
 """
 
@@ -25,7 +27,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -39,7 +41,7 @@ from rallypoint.spec.protocols import MODELLED
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla import find_files
 from rallypoint.tla.tools.manifest import Config, load_manifest
-from tools.review import beyond, call_map, generated, graphs, promises, proofs, requirements, traces, withdrawn
+from tools.review import beyond, call_map, generated, graphs, options, promises, proofs, requirements, traces, withdrawn
 from tools.review.call_map import CallMap
 from tools.review.cautions import check_warnings, value_warnings
 from tools.review.changes import (
@@ -51,6 +53,8 @@ from tools.review.changes import (
     changes_in_tests,
     edited_tests,
     find_base,
+    find_git_path,
+    list_files,
     unpack,
 )
 from tools.review.chosen_tests import choose_tests, divide, executing_files, spare_batches
@@ -67,6 +71,7 @@ from tools.review.impact import (
     protocol_warnings,
 )
 from tools.review.lines import format_ranges
+from tools.review.memory import FOLDER, Memory
 from tools.review.pairs import pairing
 from tools.review.plan import Plan, make_plan
 from tools.review.quick_tests import AS_IN_CI, QUICK, Batch, measure_subprocesses, testing
@@ -127,7 +132,9 @@ def review_since(
         impacts = find_impacts(changes, manifest, old_manifest)
         warnings = [warning for impact in impacts for warning in protocol_warnings(impact)]
         warnings += [*clause_warnings(old_clauses, known), *value_warnings(changes), *check_warnings(files, in_tests)]
-        results = Results(execution=Execution(changes, old_root), on_failure=on_failure, accepted=accepted)
+        execution = Execution(changes, old_root)
+        memory = Memory(find_git_path(FOLDER), list_files(), execution)
+        results = Results(execution=execution, memory=memory, on_failure=on_failure, accepted=accepted)
         review = ChangeReview(
             commit,
             files,
@@ -146,6 +153,9 @@ def review_since(
         _check_declarations(results)
         if files and not results.has_failed:
             _report_withdrawn(review)
+            for constant in review.new_constants:
+                beyond.report_unset(constant, results)
+            options.report_unset(changes, review.new_constants, results)
             calls = CallMap(old_root)
             _report_age(calls, review)
             batches = _choose_batches(review, calls, _tests_of(known) - _tests_of(old_clauses), everything=everything)
@@ -250,12 +260,15 @@ def _run_checks(
             raise _HasFailed
         on_progress(step)
 
-    with proofs.proving(proofs.choose_proofs(changes, impacts), results), ExitStack() as tests:
-        graphs.search_models(plans, results, on_progress, only_tiny=True)
-        results.execution.measure_imports(change.file for impact in impacts for change in impact.python)
-        on_progress("checking the generated files")
-        generated.check_generated(results)
-        tests.enter_context(testing(batches, results))
+    graphs.search_models(plans, results, on_progress, only_tiny=True)
+    results.execution.measure_imports(change.file for impact in impacts for change in impact.python)
+    on_progress("checking the generated files")
+    generated.check_generated(results)
+    with suppress(_HasFailed):
+        for impact in impacts:
+            requirements.check_vacuity(impact, results, begin)
+    to_prove = {} if results.has_failed else proofs.choose_proofs(changes, impacts)
+    with proofs.proving(to_prove, results), testing(batches, results):
         with suppress(_HasFailed):
             _check_models(review, plans, begin)
             begin("reading the base revision's promises")
@@ -266,8 +279,6 @@ def _run_checks(
             for protocol in traces.choose_traces(changes, impacts):
                 begin(f"{protocol.title}: validating a trace")
                 traces.validate_trace(protocol, results)
-            for impact in impacts:
-                requirements.check_vacuity(impact, results, begin)
             for plan, configs in zip(plans, remaining, strict=True):
                 begin(f"{plan.title}: running TLC")
                 graphs.compare_rest(plan, configs, results, on_progress)

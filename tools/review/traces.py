@@ -44,6 +44,15 @@ def _validating_files(protocol: Protocol) -> set[str]:
 
 def validate_trace(protocol: Protocol, results: Results) -> None:
     """Record a run of the protocol, and add the row that says whether the model and TLC accept it."""
+    inputs = results.memory.of_clone(f"trace {protocol.name}")
+    row = results.memory.call(inputs, lambda: _record_and_validate(protocol, results), lambda it: it.verdict == HOLDS)
+    row.subject = protocol.title
+    results.add(row)
+    if row.verdict in (HOLDS, VIOLATED):
+        results.trace_modules += _trace_modules(protocol)
+
+
+def _record_and_validate(protocol: Protocol, results: Results) -> Row:
     with results.execution.measured_python() as python:
         command = [*python, "-m", f"{__package__}.traced_run", protocol.name]
         try:
@@ -53,7 +62,4 @@ def validate_trace(protocol: Protocol, results: Results) -> None:
             said = error.stderr.strip() if isinstance(error, subprocess.CalledProcessError) else ""
             detail = said.rpartition("\n")[2] or str(error)
             row = Row("trace", f"python {' '.join(command[-3:])}", "", HARNESS_FAILED, detail=detail)
-    row.subject = protocol.title
-    results.add(row)
-    if row.verdict in (HOLDS, VIOLATED):
-        results.trace_modules += _trace_modules(protocol)
+    return row

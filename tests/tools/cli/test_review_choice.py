@@ -12,11 +12,12 @@ from rallypoint.spec.clauses import definitions_in, load_clauses
 from rallypoint.spec.definitions import parse_definitions
 from rallypoint.spec.protocols import MODELLED, PROTOCOLS
 from rallypoint.spec.sources import ROOT
+from rallypoint.testing.handlers.machines import EtcdMachine
 from rallypoint.tla.tools.manifest import load_manifest, select
 from tools import record_calls
-from tools.review import beyond, call_map, cautions, changes, chosen_tests, requirements, traces
+from tools.review import beyond, call_map, cautions, changes, chosen_tests, options, requirements, traces
 from tools.review.drivers import live_protocols
-from tools.review.impact import find_impacts
+from tools.review.impact import Impact, find_impacts
 from tools.review.results import Results
 
 FILES = {
@@ -158,7 +159,9 @@ def test_a_new_constant_needs_a_configuration_and_must_keep_liveness(monkeypatch
     def verdicts(*configs):
         [impact], results = find_impacts([], configs, []), Results()
         assert impact.protocol == PROTOCOLS[0]
-        beyond.check_constant(beyond.NewConstant(impact, "Addresses", False), results, print)
+        constant = beyond.NewConstant(impact, "Addresses", False)
+        beyond.report_unset(constant, results)
+        beyond.check_constant(constant, results, print)
         return [row.verdict for row in results.rows]
 
     assert verdicts(live) == ["not checked"]
@@ -166,3 +169,21 @@ def test_a_new_constant_needs_a_configuration_and_must_keep_liveness(monkeypatch
     told = system.told
     monkeypatch.setattr(system, "told", lambda config, *rest: not config.addresses and told(config, *rest))
     assert verdicts(live, other) == ["violated"]
+
+
+@pytest.mark.parametrize(
+    ("conf", "verdicts"), [({}, ["not checked"]), ({"setup_ttl": "5"}, ["not checked"]), ({"setup_ttl": "6"}, [])]
+)
+def test_a_machine_must_set_the_option_of_a_new_constant(monkeypatch, conf, verdicts):
+    today = definitions_in("impl/core/options.py")["Options"]
+    change = changes.Change(
+        today.file, today.name, replace(today, text=today.text.replace("setup_ttl", "other")), today
+    )
+    monkeypatch.setattr(EtcdMachine, "conf", conf)
+    with_constant, alone = Results(), Results()
+    options.report_unset(
+        [change], [beyond.NewConstant(Impact(PROTOCOLS[0], [], [], [], [], []), "Unit", 1)], with_constant
+    )
+    options.report_unset([change], [], alone)
+    assert [row.verdict for row in with_constant.rows] == verdicts
+    assert (alone.rows, len(alone.left_out)) == ([], len(verdicts))

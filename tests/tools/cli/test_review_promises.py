@@ -126,6 +126,28 @@ def test_a_step_that_breaks_an_old_invariant_is_shown(tmp_path, edits, new):
     assert "Vanish" in [step["action"] for step in weakening.run]
 
 
+EXCUSED_AT_TWO = ("Register", TOLD, f"VanishedIsTold == Vanishings = 2 \\/ {TOLD.partition('==')[2].strip()}")
+NO_RULE_AT_TWO = ("Register", NO_RULE[1], f"({NO_RULE[1]} /\\ Vanishings # 2)")
+TWICE = replace(with_values(WITHOUT_ATOMIC, Vanishings=2), name="twice")
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("edits", "invariants"), [([EXCUSED_AT_TWO], TWICE.invariants), ([], ("TypeOK",))], ids=["excused", "not listed"]
+)
+def test_a_new_configuration_must_keep_the_old_promises(tmp_path, edits, invariants):
+    new = [WITHOUT_ATOMIC, replace(TWICE, invariants=invariants)]
+    verdicts, [weakening] = check(tmp_path, [WITHOUT_ATOMIC], NO_RULE_AT_TWO, *edits, new=new)
+    assert (verdicts, "`twice`" in weakening.reason) == ({"VanishedIsTold": "violated"}, True)
+
+
+@pytest.mark.ci
+def test_what_the_base_violates_in_a_new_configuration_was_not_promised(tmp_path):
+    rules = [rule for rule in TWICE.constants["Rules"] if rule != "vanished_is_absent"]
+    new = [WITHOUT_ATOMIC, replace(with_values(TWICE, Rules=rules), invariants=("TypeOK",))]
+    assert check(tmp_path, [WITHOUT_ATOMIC], NO_RULE_AT_TWO, new=new)[1] == []
+
+
 def test_promises_that_stay_the_same_are_left_to_the_regular_checks(tmp_path):
     assert check(tmp_path, [VANISHED], NO_RULE) == ({}, [])
 

@@ -106,6 +106,10 @@ def all_test_files(clone):
     return [str(file.relative_to(clone)) for file in clone.glob("tests/**/test_*.py")]
 
 
+def outcome(row):
+    return row["part"], row["what"], row["verdict"]
+
+
 def verdicts(report, kind):
     return {row["verdict"] for row in report["checks"] if row["part"] == kind}
 
@@ -129,7 +133,12 @@ def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(small_clon
     assert verdicts(report, "stateful") == verdicts(report, "random walks") == {"holds"}
     assert verdicts(report, "tests") == verdicts(report, "promises of the base") == {"holds"}
     assert any(row["what"] == "tests/model/test_recorded.py::test_recorded" for row in report["checks"])
-    assert (code, report["unexecuted_lines"]) == (0, {})
+    assert (code, report["unexecuted_lines"], report["reused"]) == (0, {}, 0)
+
+    (small_clone / "out.md").unlink()
+    code, again, _ = review(small_clone, options=["--accept", "VanishedIsTold"])
+    assert (code, again["graphs"], again["reused"] > 0) == (0, report["graphs"], True)
+    assert sorted(map(outcome, again["checks"])) == sorted(map(outcome, report["checks"]))
 
 
 @pytest.mark.ci
