@@ -7,12 +7,17 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from rallypoint.spec.protocols import Protocol
 from rallypoint.spec.sources import ROOT
+from rallypoint.testing.cluster import NodeKind
 from tools.review.call_map import CallMap
 from tools.review.changes import Change, module_name
 from tools.review.quick_tests import AS_IN_CI, QUICK, WITH_SLOW, Batch
+
+if TYPE_CHECKING:
+    from rallypoint.testing.handlers.machine import RendezvousMachine
 
 MODEL_TESTS = "tests/model/"
 BATCH_S = 60
@@ -20,13 +25,12 @@ BATCH_S = 60
 UNKNOWN_FILE_S = 10
 STATEFUL_FILE = "tests/stateful/test_rendezvous.py"
 HANDLER_EXAMPLES, HISTORY_EXAMPLES = 10, 50
-MACHINES = {
-    "etcd": ("rallypoint-etcd",),
-    "etcd3": ("rallypoint-etcd3",),
-    "dynamic": ("rallypoint-etcd-v2",),
-    "register": ("create_backend",),
+_PROTOCOL_OF_MACHINE = {
+    ("rallypoint-etcd", NodeKind.HANDLER): "etcd",
+    ("rallypoint-etcd3", NodeKind.HANDLER): "etcd3",
+    ("rallypoint-etcd-v2", NodeKind.HANDLER): "dynamic",
+    ("rallypoint-etcd-v2", NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND): "register",
 }
-"""The state machines that run each protocol's handlers."""
 HISTORIES = {"register": ("BackendMachine",), "store": ("V2StoreMachine", "V3StoreMachine")}
 
 
@@ -114,8 +118,18 @@ def _durations() -> dict[str, int]:
     return {}
 
 
+def machines_of(protocol: Protocol) -> dict[str, type[RendezvousMachine]]:
+    """Return the state machines that run a protocol's handlers, by their names."""
+    from rallypoint.testing.handlers.machines import MACHINES  # Many reviews need no hypothesis.
+
+    return {
+        name: it for name, it in MACHINES.items() if _PROTOCOL_OF_MACHINE.get((it.backend, it.kind)) == protocol.name
+    }
+
+
 def _stateful_batches(protocols: Sequence[Protocol]) -> Iterator[Batch]:
-    kinds = ("test_simulated", MACHINES, HANDLER_EXAMPLES), ("test_simulated_histories", HISTORIES, HISTORY_EXAMPLES)
+    machines = {protocol.name: tuple(machines_of(protocol)) for protocol in protocols}
+    kinds = ("test_simulated", machines, HANDLER_EXAMPLES), ("test_simulated_histories", HISTORIES, HISTORY_EXAMPLES)
     for test, cases, examples in kinds:
         tests = [f"{STATEFUL_FILE}::{test}[{case}]" for it in protocols for case in cases.get(it.name, ())]
         options = f"--simulated={examples}", "--hypothesis-seed=0"

@@ -1,4 +1,4 @@
-"""The worked change of CONTRIBUTING.md, applied to a clone: each of its commands ends as the page says.
+"""The worked changes of CONTRIBUTING.md, each applied to a clone: each of their commands ends as the page says.
 
 A block ``diff`` has hunks below the names of their files. A block ``console`` has commands after "$ ", each with parts
 of its output, in which "..." stands for any text. The last line of a hunk may be the beginning of a line.
@@ -63,11 +63,13 @@ def commands(block: str) -> Iterator[Command]:
         yield Command(line.strip(), int(code or 0), printed)
 
 
-STEPS = [
-    step
-    for language, block in re.findall(r"^```(diff|console)\n(.*?)^```$", PAGE, re.M | re.S)
-    for step in (hunks(block) if language == "diff" else commands(block))
-]
+def steps_of(heading: str) -> list[Hunk | Command]:
+    section = PAGE.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    blocks = re.findall(r"^```(diff|console)\n(.*?)^```$", section, re.M | re.S)
+    return [step for language, block in blocks for step in (hunks(block) if language == "diff" else commands(block))]
+
+
+SMALL_STEPS, STEPS = steps_of("A small protocol change"), steps_of("A protocol change, step by step")
 
 
 @pytest.fixture
@@ -83,8 +85,23 @@ def clone(tmp_path: Path) -> Path:
 
 
 def test_the_page_leads_from_a_failing_review_to_a_passing_one() -> None:
-    assert [step.code for step in STEPS if isinstance(step, Command) and step.line == LAST] == [1, 0]
-    assert STEPS[-1][:2] == (LAST, 0)
+    assert [step.code for step in STEPS if isinstance(step, Command) and step.line.startswith(LAST)] == [1, 0]
+    assert (STEPS[-1].line.startswith(LAST), SMALL_STEPS[-1][:2]) == (True, (LAST, 0))
+
+
+@pytest.mark.ci
+def test_the_first_change_touches_at_most_five_files_and_passes_the_tests_of_the_live_code(clone: Path) -> None:
+    for step in SMALL_STEPS[:-1]:
+        step.apply(clone)
+    assert len(subprocess.check_output(["git", "status", "--porcelain"], cwd=clone).splitlines()) <= 5
+    Command(f"python -m pytest -n 0 {next(clone.rglob('test_backend_model.py'))}", 0, []).apply(clone)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+def test_the_first_change_passes_its_review(clone: Path) -> None:
+    for step in SMALL_STEPS:
+        step.apply(clone)
 
 
 @pytest.mark.ci
@@ -97,7 +114,7 @@ def test_each_half_done_state_fails_with_its_message(clone: Path) -> None:
 @pytest.mark.timeout(3600)
 def test_the_finished_change_passes_its_review_and_the_checks_that_it_leaves_to_ci(clone: Path) -> None:
     for step in STEPS:
-        if isinstance(step, Hunk) or step.line == "python -m tools.generate" or step is STEPS[-1]:
+        if isinstance(step, Hunk) or step.line.startswith("python -m tools.generate") or step is STEPS[-1]:
             step.apply(clone)
     tests = "tests/tla/test_side_by_side.py tests/tla/test_bites.py tests/tools/traces/test_trace_file.py tests/spec"
     for line in ("ruff check .", "ruff format --check .", f"pytest -n 0 -m 'not slow' {tests}"):
