@@ -112,7 +112,7 @@ def _as_in_base(new: Config, impact: Impact) -> Config | None:
     ):
         return None
     nearest = min(alike, key=lambda old: (old.without != new.without, len(old.replaced.keys() ^ new.replaced.keys())))
-    promised = {
+    promised: dict[str, Any] = {
         key: tuple(dict.fromkeys(name for old in alike for name in getattr(old, key)))
         for key in ("invariants", "action_properties", "properties")
     }
