@@ -116,8 +116,9 @@ def changed_files(commit: str) -> list[str]:
 
 
 def list_files() -> list[str]:
-    """Return all files that git does not ignore."""
-    return sorted(set(os.fsdecode(_git("ls-files", "--cached", "--others", "--exclude-standard", "-z")).split("\0")))
+    """Return all files that git does not ignore, and all shipped Python, which runs even if git ignores it."""
+    known = os.fsdecode(_git("ls-files", "--cached", "--others", "--exclude-standard", "-z")).split("\0")
+    return sorted({*known, *shipped_python(ROOT)})
 
 
 def find_git_path(name: str) -> Path:
