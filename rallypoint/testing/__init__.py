@@ -2,7 +2,8 @@
 
 The package has two state machines for hypothesis, which differ in what they run::
 
-    handlers/machine.py     ``RendezvousMachine``: bare handlers, on a real or a simulated store
+    handlers/machine.py     ``RendezvousMachine``: bare handlers, on a real or a simulated store; ``ForeignMachine``
+                            derives from it, and takes any ``RendezvousHandler``
     machine.py              ``JobMachine``: whole jobs of agents
 
 The other modules serve these, and the commands ``live``, ``simulate``, ``compare`` and ``replay``::
@@ -43,6 +44,7 @@ from rallypoint.testing.schedule import Finish, Settle, Start, Wait
 if TYPE_CHECKING:
     from rallypoint.testing.backends import BackendTests
     from rallypoint.testing.generator import Opening
+    from rallypoint.testing.handlers.foreign.machine import ForeignMachine
     from rallypoint.testing.handlers.machine import RendezvousMachine
     from rallypoint.testing.handlers.machine_runner import run_machine
     from rallypoint.testing.handlers.machines import (
@@ -68,6 +70,7 @@ __all__ = [
     "Fault",
     "FaultKind",
     "Finish",
+    "ForeignMachine",
     "JobMachine",
     "JobSpec",
     "NodeSpec",
@@ -94,6 +97,7 @@ _MODULES = {
     "Etcd3Machine": "handlers.machines",
     "EtcdMachine": "handlers.machines",
     "EtcdV2Machine": "handlers.machines",
+    "ForeignMachine": "handlers.foreign.machine",
     "PyTorchEtcdMachine": "handlers.machines",
     "RendezvousMachine": "handlers.machine",
     "run_machine": "handlers.machine_runner",

@@ -43,6 +43,8 @@ class NodeKind(_Kind):
     """PyTorch's own handler for the same protocol."""
     PYTORCH_HANDLER_ON_OUR_BACKEND = "pytorch handler on our backend"
     """For rallypoint-etcd-v2: PyTorch's dynamic handler, on what our ``create_backend`` returns."""
+    FOREIGN_HANDLER = "foreign handler"
+    """Any ``RendezvousHandler``, of which the test knows only PyTorch's interface."""
 
 
 class EtcdRoute(_Kind):

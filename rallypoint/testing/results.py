@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.testing.cluster import NodeKind
 from rallypoint.testing.coverage import Coverage
 from rallypoint.testing.invariants.definition import Kind, Tally
 from rallypoint.testing.schedule import Schedule
@@ -51,6 +52,8 @@ class Violation(AssertionError):  # noqa: N818
         return f"{self.invariant}: {self.evidence}{remark}"
 
     def __str__(self) -> str:
+        if self.schedule.job.kind is NodeKind.FOREIGN_HANDLER:  # A schedule cannot say how to create that handler.
+            return self.summary
         return f"{self.summary}\nschedule: {self.schedule.dumps()}"
 
 

@@ -62,6 +62,8 @@ def _read_schedule(data: dict[str, Any]) -> Schedule:
 
 
 def _validate(schedule: Schedule) -> None:
+    if schedule.job.kind is NodeKind.FOREIGN_HANDLER:
+        raise ValueError("job.kind: a schedule cannot say how to create a foreign handler")
     has_agents = schedule.job.kind is NodeKind.AGENT
     for index, step in enumerate(schedule.steps):
         if isinstance(step, Start) and (step.spec.kind is NodeKind.AGENT) != has_agents:

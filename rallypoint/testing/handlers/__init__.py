@@ -9,4 +9,5 @@ Read ``machine.py`` for what the test does, and ``promises.py`` for what it dema
     record              events.py, history.py, node.py, traces.py
     check               checker.py, demands.py, expectations.py, margins.py, known_defects.py, backend_calls.py
     know a backend      protocol.py, etcd.py, etcd3.py, dynamic.py, registry.py
+    test any handler    foreign/
 """

@@ -51,10 +51,11 @@ class HandlerAgents:
     def poll(self, node: HandlerNode, method: str, kind: type[on.Polled] = on.Polled, lag_s: float = 0) -> None:
         """Repeat a question until its answer is right or may no longer lag, and record that answer as this ``kind``.
 
-        A plain ``Polled`` has the protocol's lag, and a wrong one counts only if the store has not changed meanwhile.
+        A plain ``Polled`` has the protocol's lag unless its node is foreign, and a wrong one counts only if the store
+        has not changed meanwhile.
         """
         cluster, first = self._cluster, None
-        if kind is on.Polled and node.kind is cluster.job.kind:
+        if kind is on.Polled and node.kind is cluster.job.kind and not node.is_foreign:
             lag_s = cluster.protocol.answer_lag_s + cluster.trouble_s(node)
         deadline = cluster.now + lag_s
         while not self._checker.violation and (end := cluster.call(node, method)):

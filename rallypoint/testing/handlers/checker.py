@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from rallypoint.testing.cluster import NodeKind
@@ -60,14 +60,20 @@ EXCUSES = (pytorch_node_is_responsible, pytorch_node_corrupted_the_round)
 class PromiseChecker:
     """Keeps the first violation. What follows it is not checked, because it may be a consequence."""
 
-    def __init__(self, history: HandlerHistory, only: Collection[str], tolerated_defects: Collection[str]) -> None:
+    def __init__(
+        self,
+        history: HandlerHistory,
+        only: Collection[str],
+        tolerated_defects: Collection[str],
+        checked: Sequence[HandlerPromise] = PROMISES,
+    ) -> None:
         self.violation: Demand | None = None
         self.corrupted_rounds: set[int | None] = set()
         self.ledger = Ledger(Tally({name: Counter() for name in only or HANDLER_INVARIANTS}))
         self.history = history
         self._tolerated = tolerated_defects
         self._promises: defaultdict[type, list[HandlerPromise]] = defaultdict(list)
-        for promise in PROMISES:
+        for promise in checked:
             self._promises[promise.about].append(promise)
         history.listeners.append(self._check)
 
@@ -112,7 +118,8 @@ class PromiseChecker:
         """A demand that does not say what has happened instead leaves that to its event."""
         problem = f"expected {expected}" if ", but " in expected else f"expected {expected}, but {event}"
         if isinstance(event, on.Settled):
-            problem = "\n".join([problem, *map(str, event.nodes), f"the store holds: {self.history.store.text}"])
+            stored = [f"the store holds: {text}"] if (text := self.history.store.text) else []
+            problem = "\n".join([problem, *map(str, event.nodes), *stored])
         node = demand.responsible
         defects = find_defects(self.history, demand.invariant, node, event) if node else ()
         defect = next((name for name in defects if demand.blames_pytorch or name in self._tolerated), "")

@@ -21,7 +21,6 @@ from rallypoint.testing.handlers.machine_steps import RACE
 from rallypoint.testing.handlers.moves import Move, check_word
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.run import HandlerRun
-from rallypoint.testing.handlers.session import open_session
 from rallypoint.testing.schedule import Act, Ending, Method
 
 LONG_AGO_S = 700
@@ -43,7 +42,7 @@ class MachineActions(MachineBase):
             if self.needs_own_network():
                 todo = "give the failure's line 'schedule:' to `rallypoint replay`, which has a network of its own"
                 raise UnusableError("a TCPStore would listen on every address", self.backend, todo)
-            self.session = self._resources.enter_context(open_session(self.backend, members=self.real_members))
+            self.session = self._resources.enter_context(self.open_session(""))
         devices = self.session.max_nodes
         low, high = (min(size, devices) for size in nnodes)
         workers = min(world["workers"], devices // high) if self.session.has_accelerators else world["workers"]

@@ -23,7 +23,7 @@ from rallypoint.testing.devices.kinds import kind_of
 from rallypoint.testing.handlers.first_group import form_first_group
 from rallypoint.testing.handlers.machine import RendezvousMachine
 from rallypoint.testing.handlers.machine_steps import count_steps
-from rallypoint.testing.handlers.session import SESSION_TIMEOUT_S, Session, SimulatedSession, open_session
+from rallypoint.testing.handlers.session import SESSION_TIMEOUT_S, Session, SimulatedSession
 from rallypoint.testing.handlers.tried import find_rules_without_effect
 from rallypoint.testing.processes.network import isolated
 from rallypoint.testing.reporting import silence_logs
@@ -59,7 +59,8 @@ def run_machine(
     and ``on_first_group`` gets the seconds that this has taken.
 
     Raises the error of the smallest example that fails, and UnusableError if the machine's attributes, etcd or the
-    devices cannot be used. Warns if a rule has had no effect in any example.
+    devices cannot be used. Warns if a rule has had no effect in any example, and names the promises that a
+    ``ForeignMachine`` has not checked.
     """
     if not (isinstance(machine, type) and issubclass(machine, RendezvousMachine)):
         raise UnusableError("this is no machine", repr(machine), "pass a class that derives from RendezvousMachine")
@@ -69,8 +70,7 @@ def run_machine(
     def run_examples() -> list[Result]:
         with ExitStack() as resources:
             if cluster == "real":
-                where = endpoint, device, environment, devices, machine.real_members
-                session = resources.enter_context(open_session(machine.backend, *where))
+                session = resources.enter_context(machine.open_session(endpoint, device, environment, devices))
                 if session.has_accelerators:
                     on_first_group(form_first_group(session.fork_server, devices))
             else:
@@ -90,6 +90,8 @@ def run_machine(
     if idle := find_rules_without_effect(results, devices):
         problem = f"{machine.__name__} has passed, but these rules have had no effect: {', '.join(idle)}"
         warnings.warn(f"{problem}. Run more examples, or set such a rule to None.", stacklevel=2)
+    if unchecked := machine.list_unchecked(results):
+        warnings.warn(f"{machine.__name__} has passed, but has not checked: {', '.join(unchecked)}", stacklevel=2)
     return results
 
 

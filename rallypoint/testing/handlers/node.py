@@ -182,6 +182,10 @@ class HandlerNode:
         return self.kind is NodeKind.HANDLER
 
     @property
+    def is_foreign(self) -> bool:
+        return self.kind is NodeKind.FOREIGN_HANDLER
+
+    @property
     def has_own_heartbeat(self) -> bool:
         return any(name.startswith("keep_alive_") for name in self.options)
 
@@ -229,5 +233,6 @@ class HandlerNode:
             request = (
                 self.request or self.turn.held or (self.turn.long_poll and f"a watch of {self.turn.long_poll.key}")
             )
-            state = f"is in {self.call}, at {request or 'no request'!s:.60}" if self.call else "is idle"
+            place = "" if self.is_foreign else f", at {request or 'no request'!s:.60}"
+            state = f"is in {self.call}{place}" if self.call else "is idle"
         return f"node {self.name} ({self.kind.value}) {state}"

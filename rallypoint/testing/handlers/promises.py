@@ -80,7 +80,7 @@ def all_members_get_the_address_of_rank_0(history: History, join: on.Joined) -> 
     joins = history.joins_of(join.round)
     for other in joins[:-1]:
         yield (other.host, other.port) == (join.host, join.port), f"one address, but {join}, and {other}"
-    for first in (it for it in joins if it.rank == 0 and len(joins) == join.world_size):
+    for first in (it for it in joins if it.rank == 0 and len(joins) == join.world_size and not it.node.is_foreign):
         yield first.host == first.node.host.address, f"the address {first.node.host.address} of rank 0, but {first}"
 
 
@@ -88,7 +88,9 @@ def all_members_get_the_address_of_rank_0(history: History, join: on.Joined) -> 
 def rounds_count_up(history: History, join: on.Joined) -> Demands:
     """A node's rounds count up, until the run is closed or the store loses it."""
     *earlier, _ = history.of(on.Joined, join.node)
-    if earlier and join.node.is_ours and not (history.of(on.StateLost) or history.closed_rounds):
+    if earlier and join.node.is_foreign:  # The test knows its rounds only by their stores.
+        yield join.round > earlier[-1].round, f"a new round with a new store, but {join}, after {earlier[-1].round}"
+    elif earlier and join.node.is_ours and not (history.of(on.StateLost) or history.closed_rounds):
         yield join.round > earlier[-1].round, f"a later round than {earlier[-1].round}"
 
 

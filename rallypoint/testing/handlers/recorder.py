@@ -25,6 +25,7 @@ from rallypoint.testing.handlers.hosts import EXITED, Hosts
 from rallypoint.testing.handlers.margins import CALL_S, HANG_LAG_S, READ_TIMEOUT_S, SLACK_LASTS_S
 from rallypoint.testing.handlers.node import CUTS, HandlerNode
 from rallypoint.testing.handlers.process import HandlerConfig, Invocation
+from rallypoint.testing.handlers.protocol import HandlerProtocol
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.subclasses import Subclass
 from rallypoint.testing.handlers.traces import Recording
@@ -47,7 +48,7 @@ class Recorder(Cluster):
         super().__init__(job)
         self.hosts = hosts
         self.is_simulated = hosts.is_simulated
-        self.protocol = PROTOCOLS[job.backend](hosts.server, run_id, job, lambda: hosts.now)
+        self.protocol = self._protocol_type(hosts.server, run_id, job, lambda: hosts.now)
         self.history = HandlerHistory(self.protocol)
         self.nodes = self.history.nodes
         self.recording = Recording(self.history)
@@ -58,6 +59,10 @@ class Recorder(Cluster):
         self._resources = ExitStack()
         self._resources.callback(hosts.close)
         self._resources.callback(self.recording.read_traces)
+
+    @property
+    def _protocol_type(self) -> type[HandlerProtocol]:
+        return PROTOCOLS[self.job.backend]
 
     @property
     def now(self) -> float:

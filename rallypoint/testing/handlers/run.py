@@ -14,7 +14,7 @@ from rallypoint.testing.gates.faults import Fate, Plan, RequestFault, RequestKin
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.agents import HandlerAgents
 from rallypoint.testing.handlers.backend_calls import BackendCall, find_deviation
-from rallypoint.testing.handlers.checker import HANDLER_INVARIANTS, PromiseChecker
+from rallypoint.testing.handlers.checker import HANDLER_INVARIANTS, PROMISES, PromiseChecker
 from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.events import CLOSED, FINAL
 from rallypoint.testing.handlers.interface import Interface
@@ -44,12 +44,13 @@ COUNTED = (
 
 class HandlerRun(JobRun):
     cluster: HandlerCluster
+    promises = PROMISES
 
     def __init__(
         self, cluster: HandlerCluster, *, only: Collection[str] = (), known_defects: Collection[str] = ()
     ) -> None:
         super().__init__(cluster, policies=False, only=only)
-        self.checker = PromiseChecker(cluster.history, only, known_defects)
+        self.checker = PromiseChecker(cluster.history, only, known_defects, self.promises)
         self.history.ledger = self.checker.ledger
         self.outsiders: list[str] = []
         """The nodes that do not join when it is their turn."""

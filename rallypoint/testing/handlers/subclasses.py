@@ -58,7 +58,10 @@ def locate_subclass(subclass: type, backend: str, kind: NodeKind) -> Subclass:
         if isinstance(subclass, type) and issubclass(subclass, base := getattr(import_module(owner), name)):
             break
     else:
-        todo = f"derive it from {' or '.join(bases)}, or derive your machine from the one for its base class"
+        todo = (
+            f"derive it from {' or '.join(bases)}, or derive your machine from the one for its base class. "
+            "ForeignMachine takes any RendezvousHandler as its handler_factory"
+        )
         raise UnusableError("the nodes of this machine have no such class", where, todo)
     if subclass is base:
         todo = "put your changes into a subclass, because the nodes do not see what you have patched in this process"
