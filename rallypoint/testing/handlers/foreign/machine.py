@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 import re
 import secrets
@@ -19,6 +20,7 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.testing import schedule as steps
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeKind
 from rallypoint.testing.handlers.foreign.cluster import ForeignCluster, Subject
+from rallypoint.testing.handlers.foreign.promises import JOIN_TIMEOUTS
 from rallypoint.testing.handlers.foreign.run import ForeignRun
 from rallypoint.testing.handlers.hosts import RealHosts
 from rallypoint.testing.handlers.machine import THEN, RendezvousMachine
@@ -77,17 +79,24 @@ class ForeignMachine(RendezvousMachine):
             raise UnusableError("this machine names no handler to test", cls.__name__, todo)
         if cls.known_defects:
             raise UnusableError("this machine recognizes no defects", "known_defects", "set a rule to None instead")
+        for name in cls.conf.keys() & {"last_call_timeout", *JOIN_TIMEOUTS}:
+            if not re.fullmatch(r"\d+\.?\d*", str(cls.conf[name])):
+                raise UnusableError("this is no number of seconds", f"{name}: {cls.conf[name]!r}", "correct it in conf")
 
     @classmethod
     @contextmanager
-    def open_session(cls, endpoint: str, device: str = "cpu", *_: Any) -> Iterator[Session]:
+    def open_session(cls, endpoint: str, device: str = "cpu", environment: Any = None, *_: Any) -> Iterator[Session]:
         if device != "cpu":
             raise UnusableError("the workers of a foreign handler use only CPUs", f"device={device!r}", "leave it out")
+        subject = cls.describe_subject(endpoint)
+        with closing(ForkServer(device, environment or os.environ)) as fork_server:
+            yield ForeignSession(subject, fork_server)
+
+    @classmethod
+    def describe_subject(cls, endpoint: str) -> Subject:
         endpoint = endpoint or cls.endpoint
         code = _pickle_factory(cls.handler_factory or get_rendezvous_handler), cls.__module__, tuple(sys.path)
-        subject = Subject(*code, endpoint, _find_server(endpoint), cls.absence_s, cls.recovery_s)
-        with closing(ForkServer()) as fork_server:
-            yield ForeignSession(subject, fork_server)
+        return Subject(*code, endpoint, _find_server(endpoint), cls.absence_s, cls.recovery_s)
 
     @classmethod
     def rules_with_effect(cls, session: Session) -> set[str]:

@@ -13,17 +13,25 @@ TIMEOUT = "RendezvousTimeoutError"
 REFUSALS = ("RendezvousClosedError", "RendezvousGracefulExitError")
 STORE_ERRORS = ("DistStoreError", "DistNetworkError", "LookupError")
 """PyTorch's stores raise these, and ``RendezvousStoreInfo.build`` passes them on if rank 0 is lost."""
+JOIN_TIMEOUTS = ("join_timeout", "timeout")
 TIMER_SLACK_S = 1.0
 
 
 def find_join_timeout(conf: dict[str, str]) -> float | None:
     """Return the limit of ``next_rendezvous``, if the options give one under either of PyTorch's names."""
-    return next((float(conf[name]) for name in ("join_timeout", "timeout") if name in conf), None)
+    return next((float(conf[name]) for name in JOIN_TIMEOUTS if name in conf), None)
 
 
 def was_struck(history: History, node: HandlerNode) -> bool:
     """Return whether this process has ever been paused or cut off."""
     return bool(node.faults or history.of(on.Recovered, node))
+
+
+def is_disturbed(history: History, despite: on.Ended | None = None) -> bool:
+    """Return whether a fault has begun or ended, or a call has raised, since the last but one group has formed."""
+    since = min([0, *(it.time for it in history.of(on.Gathered))][-2:])
+    errors = [end for end in history.of(on.Ended, since=since) if end.error and end is not despite]
+    return bool(errors or history.of(on.Injected, since=since) or history.of(on.Recovered, since=since))
 
 
 @promise("WorldBounds", "H-BOUNDS")
@@ -56,10 +64,10 @@ def a_healthy_node_survives_the_faults_of_others(history: History, end: on.Ended
 
 
 @promise("BoundedCalls", "H-TIME-LIMIT")
-def a_join_of_too_few_nodes_times_out(history: History, end: on.Ended) -> Demands:
-    """While fewer than MIN nodes have ever come, ``next_rendezvous`` waits for its whole timeout."""
+def no_join_times_out_early(history: History, end: on.Ended) -> Demands:
+    """``next_rendezvous`` waits for its whole timeout, except shortly after a fault."""
     limit_s = find_join_timeout(history.protocol.conf)
-    if end.error == TIMEOUT and limit_s and len(history.nodes) < history.job.min_nodes:
+    if end.error == TIMEOUT and limit_s and not (was_struck(history, end.node) or is_disturbed(history, end)):
         yield end.time - end.call.time >= limit_s - TIMER_SLACK_S, f"the call to wait for {limit_s:g} s"
 
 
@@ -89,10 +97,12 @@ def nobody_is_counted_while_nobody_waits(history: History, poll: on.Polled) -> D
 
 
 @promise("ClosedIsFinal", "H-CLOSED")
-def a_closed_run_refuses_a_join_at_once(history: History, end: on.Ended) -> Demands:
-    """A join that begins in a closed run raises ``RendezvousClosedError``, and does not time out."""
-    if end.call.method == Method.JOIN and end.call.store.status == on.CLOSED and not was_struck(history, end.node):
-        yield end.error in REFUSALS, "RendezvousClosedError"
+def only_a_closed_run_refuses_a_join(history: History, end: on.Ended) -> Demands:
+    """A join that begins in a closed run raises ``RendezvousClosedError``, and no call does so in an open run."""
+    if end.call.method == Method.JOIN and end.call.store.status == on.CLOSED:
+        yield end.error in REFUSALS or (end.error and was_struck(history, end.node)), "RendezvousClosedError"
+    elif end.error == "RendezvousClosedError":
+        yield history.closed_rounds, "the run to be open, as nobody has closed it"
 
 
 @promise("EventuallyFinal", "H-MEETS")
@@ -117,12 +127,11 @@ PROMISES = [
     a_newcomer_is_counted,
     a_newcomer_is_counted_once,
     nobody_is_counted_while_nobody_waits,
-    shared.a_join_is_refused_exactly_if_the_run_is_closed,
-    a_closed_run_refuses_a_join_at_once,
+    only_a_closed_run_refuses_a_join,
     shared.no_call_hides_that_the_run_is_closed,
     shared.members_learn_how_the_run_has_ended,
     shared.every_call_ends_in_time,
-    a_join_of_too_few_nodes_times_out,
+    no_join_times_out_early,
     a_call_raises_only_rendezvous_errors,
     shared.no_call_ends_its_process,
     a_healthy_node_survives_the_faults_of_others,

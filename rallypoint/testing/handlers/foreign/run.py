@@ -8,7 +8,7 @@ from rallypoint.testing import schedule as steps
 from rallypoint.testing.cluster import ClusterError
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.foreign.cluster import ForeignCluster
-from rallypoint.testing.handlers.foreign.promises import PROMISES, TIMEOUT, find_join_timeout, was_struck
+from rallypoint.testing.handlers.foreign.promises import PROMISES, TIMEOUT, find_join_timeout, is_disturbed, was_struck
 from rallypoint.testing.handlers.margins import CALL_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.run import HandlerRun
@@ -89,8 +89,8 @@ class ForeignRun(HandlerRun):
         end = cluster.call(next((it for it in members if it.name == closer), members[0]), Method.CLOSE)
         if not end or end.error:
             return
-        for node in [*members, cluster.nodes[latecomer]]:
-            self._poll([node], Method.IS_CLOSED, on.Polled)
+        self._poll(idle := [*members, cluster.nodes[latecomer]], Method.IS_CLOSED, on.Polled)
+        for node in idle:
             if not self.checker.violation:
                 cluster.await_end(cluster.begin(node, Method.JOIN), cluster.now + cluster.subject.recovery_s)
         for call in [call for node in cluster.living for call in node.running]:
@@ -169,8 +169,5 @@ class ForeignRun(HandlerRun):
         joins = history.joins_of(node.member.round)
         if any(it.node.member is not it or history.was_away(it.node) for it in joins):
             return True
-        since = min([0, *(it.time for it in history.of(on.Gathered))][-2:])
-        errors = [end for end in history.of(on.Ended, since=since) if end.error]
-        is_disturbed = bool(errors or history.of(on.Injected, since=since) or history.of(on.Recovered, since=since))
         is_overdue = len(joins) < node.member.world_size and cluster.now > joins[-1].time + cluster.subject.absence_s
-        return is_overdue and is_disturbed
+        return is_overdue and is_disturbed(history)
