@@ -130,9 +130,11 @@ class ForeignProtocol(HandlerProtocol):
         return self.server.absence_s
 
     def read_run(self) -> on.StoredRun:
-        history, number = self.read_history(), len(self._rounds)
-        status = on.CLOSED if history.calls(Method.CLOSE) else on.FINAL if number else on.ABSENT
-        return InferredRun(status, number, len(history.members_of(number)))
+        """The current round is the latest one that has a member."""
+        history = self.read_history()
+        number = max((node.member.round for node in history.living if node.member), default=0)
+        run = InferredRun(on.FINAL if number else on.ABSENT, number, len(history.members_of(number)))
+        return InferredRun(on.CLOSED) if history.calls(Method.CLOSE) else run
 
     def unique_round(self, node: HandlerNode, number: int) -> int:
         """Count the tokens in the order in which they have appeared."""
@@ -144,9 +146,10 @@ class ForeignProtocol(HandlerProtocol):
         return not (history.was_away(node) or any(it.is_paused for it in history.living))
 
     def _know_nothing(self, *_: object) -> Any:
+        """The test sees no request and no lease."""
         return False
 
-    is_ordered = note_write = is_waiting = has_lease = _know_nothing
+    is_ordered = note_write = is_waiting = has_lease = _know_nothing  # type: ignore[assignment]
 
 
 class ForeignCluster(HandlerCluster):

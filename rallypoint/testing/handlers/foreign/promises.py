@@ -98,9 +98,12 @@ def nobody_is_counted_while_nobody_waits(history: History, poll: on.Polled) -> D
 
 @promise("ClosedIsFinal", "H-CLOSED")
 def only_a_closed_run_refuses_a_join(history: History, end: on.Ended) -> Demands:
-    """A join that begins in a closed run raises ``RendezvousClosedError``, and no call does so in an open run."""
+    """A join in a closed run raises ``RendezvousClosedError``, and no call does so in an open run."""
     if end.call.method == Method.JOIN and end.call.store.status == on.CLOSED:
         yield end.error in REFUSALS or (end.error and was_struck(history, end.node)), "RendezvousClosedError"
+    elif end.error == TIMEOUT and end.call.method == Method.JOIN and history.closed_rounds:
+        seen_at = max((it.time for it in history.of(on.Polled) if it.outcome is True), default=end.time)
+        yield end.time < seen_at + TIMER_SLACK_S, "RendezvousClosedError, as the run was closed while the node waited"
     elif end.error == "RendezvousClosedError":
         yield history.closed_rounds, "the run to be open, as nobody has closed it"
 

@@ -41,11 +41,10 @@ class ForeignRun(HandlerRun):
         deadline, needless_rounds = cluster.now + cluster.subject.recovery_s, set()
         while self.take_turns():
             settled, members = on.Settled(cluster.now, cluster.living, True), cluster.read_whole_round()
+            have_answered = members and all(it.last and it.last.call.method == Method.COUNT_WAITING for it in members)
             if cluster.now > deadline and not self.checker.accepts(settled):
                 history.record(settled)
-            elif members and self.checker.accepts(settled) and not self._is_broken(members[0]):
-                if not all(node.last and node.last.call.method == Method.COUNT_WAITING for node in members):
-                    continue
+            elif have_answered and self.checker.accepts(settled) and not self._is_broken(members[0]):
                 if not any(map(self._must_join, members)) and not any(map(self._has_failed, members)):
                     history.record(settled)
                     return len(members)
@@ -110,12 +109,10 @@ class ForeignRun(HandlerRun):
             case steps.Call(name, Method.JOIN) if (node := self.cluster.nodes[name]).member:
                 if self.cluster.wait_until(lambda: not node.call, CALL_S) and not self._has_failed(node):
                     self.cluster.begin(node, Method.JOIN)
-            case steps.Idle(seconds):
-                members, end = self.cluster.read_whole_round(), self.cluster.now + seconds
-                while (
-                    self.cluster.now < end and len(members) == len(self.cluster.living) and not self.checker.violation
-                ):
-                    for node in members:
+            case steps.Idle(seconds) if len(self.cluster.read_whole_round()) == len(self.cluster.living):
+                end = self.cluster.now + seconds
+                while self.cluster.now < end and not self.checker.violation:
+                    for node in self.cluster.living:
                         self._agents.poll(node, Method.COUNT_WAITING)
                     self.cluster.counts["idle rounds"] += 1
                     self.cluster.advance(TURN_S)
