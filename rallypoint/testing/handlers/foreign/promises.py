@@ -67,7 +67,8 @@ def a_healthy_node_survives_the_faults_of_others(history: History, end: on.Ended
 def no_join_times_out_early(history: History, end: on.Ended) -> Demands:
     """``next_rendezvous`` waits for its whole timeout, except shortly after a fault."""
     limit_s = find_join_timeout(history.protocol.conf)
-    if end.error == TIMEOUT and limit_s and not (was_struck(history, end.node) or is_disturbed(history, end)):
+    is_timeout = end.error == TIMEOUT and not history.closed_rounds  # ClosedIsFinal covers a closed run.
+    if is_timeout and limit_s and not (was_struck(history, end.node) or is_disturbed(history, end)):
         yield end.time - end.call.time >= limit_s - TIMER_SLACK_S, f"the call to wait for {limit_s:g} s"
 
 
