@@ -59,6 +59,7 @@ nav:
           - verification/from_pytorch.md
           - verification/proofs.md
           - verification/tests.md
+          - verification/any_handler.md
           - guides/ascend.zh.md
   - Run jobs:
       - The path:
