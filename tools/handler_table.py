@@ -67,7 +67,7 @@ def create_parallel(parameters: RendezvousParameters) -> RendezvousHandler:
 
 
 def measure_parallel() -> Result:
-    """Play one example with a fixed size, which is all that a static handler knows: two nodes meet, and meet again."""
+    """Play one example, in which two nodes form a round and one joins again. A static handler has a fixed size."""
     environment = {**find_cann().environment, "TORCH_DEVICE_BACKEND_AUTOLOAD": "0"}
     sys.path += environment["PYTHONPATH"].split(os.pathsep)
     Survey.handler_factory = import_module("tools.handler_table").create_parallel
