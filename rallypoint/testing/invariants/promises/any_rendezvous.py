@@ -55,11 +55,11 @@ def pairs_of_members(history: History) -> Iterator[Pair]:
 def find_unmet_demands(promise: HandlerPromise, history: History, *members: Join) -> Iterator[str]:
     """Yield what a promise of bare handlers finds wrong with the last of these results of one round.
 
-    Each host counts as its node's own address, because a handler may call that machine by any name.
+    Each node counts as foreign, so its handler may call the machine of rank 0 by any name.
     """
     events = []
     for it in members:
-        node = SimpleNamespace(name=it.node, host=SimpleNamespace(address=it.host), is_foreign=True)
+        node = SimpleNamespace(name=it.node, is_foreign=True)
         number = it.round or 0
         events.append(Joined(it.returned_at, node, number, number, it.rank, it.world_size, it.host, it.port))
     one_round: Any = SimpleNamespace(job=history.cluster.job, joins_of=lambda number: events, of=lambda kind: ())
