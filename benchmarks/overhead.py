@@ -18,13 +18,19 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from launchers import Launcher
-from plan import WATCHED
+from launchers import C10D, OUR_C10D, Launcher
 
 WORKER = Path(__file__).with_name("counted_training.py")
+LAUNCHERS = (
+    C10D,
+    replace(C10D, name="c10d again"),
+    OUR_C10D,
+    replace(OUR_C10D, name="rallypoint-c10d, hang_timeout", conf="hang_timeout=300"),
+)
 TURN_S = 0.25
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
@@ -70,9 +76,9 @@ class Worker:
 
 
 @contextmanager
-def launch(launcher: Launcher, *program: object) -> Iterator[tuple[Path, subprocess.Popen[bytes]]]:
+def launch(launcher: Launcher, core: int) -> Iterator[tuple[Path, subprocess.Popen[bytes]]]:
     options = [f"--rdzv-backend={launcher.backend}", "--rdzv-endpoint=localhost:0", *launcher.settings]
-    command = [sys.executable, "-m", "torch.distributed.run", *options, *map(str, program)]
+    command = [sys.executable, "-m", "torch.distributed.run", *options, str(WORKER), str(core)]
     with tempfile.TemporaryDirectory() as folder, Path(folder, "log").open("w") as log:
         agent = subprocess.Popen(command, cwd=folder, env=os.environ | ENVIRONMENT, stdout=log, stderr=log)
         try:
@@ -83,10 +89,10 @@ def launch(launcher: Launcher, *program: object) -> Iterator[tuple[Path, subproc
 
 
 def measure(turns: int, core: int, other_cores: list[int]) -> list[Figures]:
-    """Start each launcher once, and return their figures in the order of ``WATCHED``."""
+    """Start each launcher once, and return their figures in the order of ``LAUNCHERS``."""
     with ExitStack() as stack:
         workers = []
-        for folder, agent in [stack.enter_context(launch(launcher, WORKER, core)) for launcher in WATCHED]:
+        for folder, agent in [stack.enter_context(launch(launcher, core)) for launcher in LAUNCHERS]:
             workers.append(Worker(folder, agent))
             stack.callback(workers[-1].kill)
             for thread in Path(f"/proc/{agent.pid}/task").iterdir():
@@ -115,7 +121,7 @@ def main() -> None:
         f"Under c10d, the worker makes {plain.steps_per_s:.1f} steps per second and needs {plain.peak_mib:.0f} MiB.\n"
     )
     print("| relative to c10d: mean ± standard error | steps per second | peak memory |\n| --- | ---: | ---: |")
-    for index, launcher in enumerate(WATCHED[1:], 1):
+    for index, launcher in enumerate(LAUNCHERS[1:], 1):
         speeds = [run[index].steps_per_s / run[0].steps_per_s for run in runs]
         peaks = [run[index].peak_mib / run[0].peak_mib for run in runs]
         print(f"| {launcher.name} | {describe(speeds)} | {describe(peaks)} |")

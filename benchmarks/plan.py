@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import NamedTuple
 
 from launchers import (
@@ -69,21 +68,6 @@ AGAINST_TORCHFT = {
     "`keep_workers`, DDP": ON_REAL_MODEL["kept"],
     "`keep_workers`, torchft's loop": Run(WITHOUT_DDP, OUR_KEEP_WORKERS, TRAINING_NODES, FAULTS),
 }
-WATCHED = (
-    C10D,
-    replace(C10D, name="c10d again"),
-    OUR_C10D,
-    replace(OUR_C10D, name="rallypoint-c10d, hang_timeout", conf="hang_timeout=300"),
-)
-"""The launchers that show what it costs to watch a worker. The second one shows the noise."""
-GPU_MODELS, STEP_ON_GPU = ("GPT-2", "ResNet-50"), (*WATCHED, OUR_KEEP_WORKERS)
-ON_GPU = (
-    ON_REAL_MODEL["c10d"],
-    ON_REAL_MODEL["ft"],
-    Run(REAL_MODEL, OUR_C10D, TRAINING_NODES, FAULTS),
-    ON_REAL_MODEL["kept"],
-    AGAINST_TORCHFT["torchft"],
-)
 PLAN = (
     *(
         Run(part, launcher, TRAINING_NODES, RECIPES.get(part, FAULTS))

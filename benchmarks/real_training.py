@@ -5,7 +5,6 @@ That form also notes in the file ``commits`` how long each step has waited for i
 The form "torchft" makes each node a replica of torchft. A node joins once the file ``join-NODE`` exists.
 The form "rounds-without-ddp" averages its gradients as "torchft" does.
 All forms note in the file ``attempts`` when each computation of gradients has begun and ended.
-With JOB_DEVICE=cuda, all nodes share the first GPU. The model then has random weights, so it needs no download.
 """
 
 import os
@@ -16,24 +15,14 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from transformers import GPT2Config, GPT2LMHeadModel
+from transformers import GPT2LMHeadModel
 
 from rallypoint.worker import rounds
 
 NAME, CHECKPOINT_STEPS, FORM = sys.argv[1], int(sys.argv[2]), sys.argv[3]
 CHECKPOINT = Path("checkpoint.pt")
-READY = Path(f"ready-{os.environ['JOB_NODE']}")
-DEVICE = torch.device(os.environ.get("JOB_DEVICE", "cpu"))
-TORCHFT_TIMEOUT_S = {"cpu": 60, "cuda": 3}  # On NCCL, only this timeout shows torchft that a peer is lost.
 
-if DEVICE.type == "cuda":
-    os.environ.update(NCCL_HOSTID=str(os.getpid()), NCCL_SOCKET_IFNAME="lo", NCCL_IB_DISABLE="1")
-    torch.manual_seed(0)
-    with DEVICE:
-        model = GPT2LMHeadModel(GPT2Config(n_layer=6)).eval()  # from_pretrained turns dropout off, too.
-else:
-    model = GPT2LMHeadModel.from_pretrained(NAME)
-backend = dist.get_default_backend_for_device(DEVICE)
+model = GPT2LMHeadModel.from_pretrained(NAME)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
 state = {"model": model, "optimizer": optimizer}
 
@@ -50,7 +39,6 @@ def load():
 def compute_gradients(parallel, step):
     seed = 2 * step + int(os.environ["RANK"])
     tokens = torch.randint(model.config.vocab_size, (1, 32), generator=torch.Generator().manual_seed(seed))
-    tokens = tokens.to(DEVICE)
     began = time.monotonic()
     try:
         optimizer.zero_grad()
@@ -67,7 +55,6 @@ def average_gradients():
 
 
 def finish_step(done):
-    torch.get_device_module(DEVICE).synchronize()
     with open("steps", "a") as file:
         file.write(f"{os.environ['JOB_NODE']} {os.getpid()} {time.monotonic()} {done} {os.environ['RANK']}\n")
     if done % CHECKPOINT_STEPS == 0:
@@ -83,11 +70,10 @@ def train_with_torchft():
     import torchft
     from torchft.checkpointing.pg_transport import PGTransport
 
-    READY.touch()
+    Path(f"ready-{os.environ['JOB_NODE']}").touch()
     while not Path(f"join-{os.environ['JOB_NODE']}").exists():
         time.sleep(0.02)
-    store = dist.TCPStore("127.0.0.1", 0, is_master=True)
-    group = torchft.ProcessGroupNCCL() if backend == "nccl" else torchft.ProcessGroupGloo()
+    store, group = dist.TCPStore("127.0.0.1", 0, is_master=True), torchft.ProcessGroupGloo()
     manager = torchft.Manager(
         group,
         load_state_dict=lambda saved: [each.load_state_dict(saved[name]) for name, each in state.items()],
@@ -99,8 +85,7 @@ def train_with_torchft():
         store_addr="127.0.0.1",
         store_port=store.port,
         hostname="127.0.0.1",
-        timeout=timedelta(seconds=TORCHFT_TIMEOUT_S[DEVICE.type]),
-        checkpoint_transport=PGTransport(group, timedelta(seconds=60), DEVICE),
+        checkpoint_transport=PGTransport(group, timedelta(seconds=60), torch.device("cpu")),
     )
     while True:
         manager.start_quorum()
@@ -116,7 +101,7 @@ def train_with_torchft():
 if FORM == "torchft":
     train_with_torchft()
 elif FORM == "plain":
-    dist.init_process_group(backend)
+    dist.init_process_group("gloo")
     first_step = load()
     parallel = torch.nn.parallel.DistributedDataParallel(model, init_sync=False)
     for step in range(first_step, sys.maxsize):
@@ -124,9 +109,8 @@ elif FORM == "plain":
         optimizer.step()
         finish_step(step + 1)
 else:
-    READY.touch()
     has_ddp = FORM == "rounds"
-    for round in rounds(state, backend=backend):
+    for round in rounds(state, backend="gloo"):
         with round:
             parallel = torch.nn.parallel.DistributedDataParallel(model, init_sync=False) if has_ddp else model
             for step in round.steps(sys.maxsize):

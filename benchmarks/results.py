@@ -19,7 +19,6 @@ from rallypoint.impl.etcd_server import find_etcd
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "benchmarks/results/rendezvous.json"
 TIME_LOST_RESULTS = RESULTS.with_name("time_lost.json")
-GPU_RESULTS = RESULTS.with_name("gpu.json")
 Values = dict[str, float]
 
 

@@ -86,7 +86,6 @@ class RealJob(Job):
             form += "-without-ddp"
         self.command = [sys.executable, str(script), MODEL_NAME, str(CHECKPOINT_STEPS), form]
         self.standbys = string.ascii_uppercase[run.size : run.size + run.faults]
-        self._builds_in_advance = form != "plain" and run.part != REAL_TRAINER
         self.touch("steps")
 
     def read_notes(self, rank: int) -> list[Note]:
@@ -117,8 +116,7 @@ class RealJob(Job):
         return step
 
     def are_standbys_ready(self, cpu_share: float) -> bool:
-        have_built = all((self.path / f"ready-{node}").exists() for node in self.standbys)
-        return cpu_share < QUIET_CPU_SHARE and (have_built or not self._builds_in_advance)
+        return cpu_share < QUIET_CPU_SHARE
 
     def kill_member(self) -> None:
         """Node A hosts the store."""
@@ -148,7 +146,7 @@ class TorchftJob(RealJob):
             self.fork(node, partial(os.execv, sys.executable, self.command), variables)
 
     def are_standbys_ready(self, cpu_share: float) -> bool:
-        return super().are_standbys_ready(0.0)  # They poll for their turn, which uses the processor.
+        return all((self.path / f"ready-{node}").exists() for node in self.standbys)
 
     def kill_member(self) -> None:
         super().kill_member()

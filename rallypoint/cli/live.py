@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import click
 
-from rallypoint.cli.check.devices import find_devices
+from rallypoint.cli.check.devices import Devices, find_devices
 from rallypoint.cli.check.stateful import check_examples
 from rallypoint.cli.shared.console import table, wide_console
 from rallypoint.cli.shared.options import file_option, number_option
@@ -20,7 +20,6 @@ from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec.sources import put_clone_on_path
 from rallypoint.testing.campaign import search, summarize
-from rallypoint.testing.devices.kinds import DEVICE_KINDS, Devices
 from rallypoint.testing.handlers.machine import RendezvousMachine
 from rallypoint.testing.handlers.machine_runner import find_violation, run_machine
 from rallypoint.testing.handlers.machines import (
@@ -178,7 +177,7 @@ PARTS: Mapping[str, Part] = {
     help="Use this running store. On etcd the jobs have a prefix of their own, and no fault touches the server.",
 )
 @number_option("--examples", 1, None, "Number of jobs for each backend, in place of the profile's.")
-@click.option("--device", type=click.Choice(list(DEVICE_KINDS)), help="Workers communicate by gloo, nccl or hccl.")
+@click.option("--device", type=click.Choice(["cpu", "npu"]), help="Workers communicate by gloo, or by hccl.")
 @number_option("--nproc", 1, 64, "Number of NPUs. No job has more workers.  [default: all]")
 def command(
     parts: tuple[str, ...],

@@ -19,7 +19,6 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
 from rallypoint.testing.cluster import Cluster, ClusterError, Fault, JobSpec, NodeKind
-from rallypoint.testing.devices.kinds import DEVICE_KINDS
 from rallypoint.testing.handlers.checker import HANDLER_INVARIANTS
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.session import replay_handlers
@@ -46,7 +45,7 @@ SIZES = {
 @click.argument("file", type=FILE)
 @click.option("--launcher", default="", help="For a whole job of real agents: a command in place of torchrun.")
 @click.option("--endpoint", default="", help="For such a job: a store that is already running.")
-@click.option("--device", type=click.Choice(list(DEVICE_KINDS)), help="For such a job: workers use gloo, nccl or hccl.")
+@click.option("--device", type=click.Choice(["cpu", "npu"]), help="For such a job: workers use gloo, or hccl.")
 @json_option
 def command(
     file: Path, json_file: Path | None, launcher: str = "", endpoint: str = "", device: str | None = None

@@ -15,7 +15,7 @@ import random
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 
 from rallypoint.model.errors import UnusableError
@@ -88,14 +88,20 @@ def _read_seconds(environment: Mapping[str, str], name: str, default_s: float, m
     return seconds
 
 
+def start_allowance(device: str) -> float:
+    """Return the seconds to add to a wait for workers on this kind of device."""
+    return start_timeout() if device == "npu" else 0.0
+
+
 @contextmanager
 def lease_devices(
     environment: Mapping[str, str], count: int, wait_s: float = WAIT_S, *, survives_exec: bool = False
 ) -> Iterator[dict[str, str]]:
     """Wait for ``count`` free devices, and yield the environment for all processes of one job.
 
-    That environment shows only the leased devices, so the worker of rank r uses the device of index r.
-    Do not lease from it again. A lease that ``survives_exec`` goes to the program that replaces this process.
+    That environment shows only the leased devices, so the worker of rank r uses the device of index r
+    (``worker.select_device``). Do not lease from it again. A lease that ``survives_exec`` goes to the program that
+    replaces this process.
     Raises UnusableError if the pool is too small, or stays busy for ``wait_s`` seconds.
     """
     pool = visible_devices(environment) or []
@@ -119,6 +125,11 @@ def lease_devices(
             logger.warning("Waiting until %d of the NPUs %s are free.", count, environment[VISIBLE])
             is_reported = True
         time.sleep(random.uniform(0.05, 0.25))
+
+
+def lease_for(device: str, environment: Mapping[str, str], count: int) -> AbstractContextManager[Mapping[str, str]]:
+    """Lease devices if ``device`` is "npu". Workers on a CPU need none, and get the environment as it is."""
+    return lease_devices(environment, count) if device == "npu" else nullcontext(environment)
 
 
 def _lock_free_devices(

@@ -16,7 +16,6 @@ The other modules serve these, and the commands ``live``, ``simulate``, ``compar
     results and replays     results.py, reporting.py, schedule.py, schedule_reader.py, old_schedules.py
     any backend             backends.py (``BackendTests``), link.py
     real processes          processes/ (start, isolate and end them), jobs/ (whole jobs of torchrun), proxies/
-    CPUs, GPUs and NPUs     devices/
     model against code      traces/ (validate recorded runs), model_walks/ (make live nodes follow a path)
 
 Some names are imported when they are first used, because ``BackendTests`` needs pytest and the commands do not.

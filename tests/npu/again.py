@@ -13,13 +13,13 @@ def main() -> None:
     import torch
     import torch.distributed as dist
 
-    from rallypoint.testing.devices.kinds import NPU
+    from rallypoint.npu.worker import select_device
 
     killed = Path("killed")
     if killed.exists():
         return worker.main()
     rank = int(os.environ["RANK"])
-    NPU.select(rank)
+    select_device(rank)
     dist.init_process_group("hccl")
     dist.all_reduce(torch.ones(1, device="npu"))
     if rank == 1:

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from rallypoint.testing.devices.kinds import NPU
+from rallypoint.npu.worker import select_device
 
 RANKS = 3
 LARGE = 300_000  # So many elements do not fit into the shared memory at once.
@@ -205,7 +205,7 @@ TROUBLE: dict[str, Callable[[int, str], Any]] = {
 
 def rank_main(what: Callable[[int, str], Any], backend: str, rank: int, meeting: str) -> Any:
     if backend == "hccl":
-        NPU.select(rank)
+        select_device(rank)
     dist.init_process_group(backend, f"file://{meeting}", timedelta(seconds=60), RANKS, rank)
     started = time.monotonic()
     try:

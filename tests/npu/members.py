@@ -17,9 +17,7 @@ from typing import Any
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
-from rallypoint.npu import pool
-from rallypoint.testing.devices import worker
-from rallypoint.testing.devices.kinds import NPU
+from rallypoint.npu import pool, worker
 
 PHASE_TIMEOUT_S = 90.0
 GATHER_TIMEOUT_S = 11.0 + pool.release_time()  # It takes this long to notice that a member is missing.
@@ -30,7 +28,7 @@ DIES = "dies before it gathers"
 def agent(name: str, endpoint: str, run_id: str, tell: Callable[[dict[str, Any]], None]) -> None:
     """Join a round and all-gather, again and again. The agent named ``DIES`` is killed during its collective."""
     if name == DIES:
-        form = worker._create_group
+        form = worker._hccl
         me = os.getpid()
 
         def dying(*arguments: Any) -> Any:
@@ -39,7 +37,7 @@ def agent(name: str, endpoint: str, run_id: str, tell: Callable[[dict[str, Any]]
             signal.pause()
             return group
 
-        setattr(worker, "_create_group", dying)  # noqa: B010  (its type is not its name's)
+        setattr(worker, "_hccl", dying)  # noqa: B010  (its type is not its name's)
     parameters = RendezvousParameters("rallypoint-etcd", endpoint, run_id, 2, 3, "127.0.0.1", **OPTIONS)
     handler = create_rdzv_handler(parameters)
     while True:
@@ -100,7 +98,7 @@ class Agents:
 
 
 def main(endpoint: str, run_id: str) -> None:
-    NPU.prepare()
+    worker.prepare("npu")
     agents = Agents(endpoint, run_id)
     try:
         for name in ("a", "b", "c"):

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 
 from rallypoint.npu.pool import LOCKS, RELEASE
-from rallypoint.testing.devices.kinds import NPU
+from rallypoint.npu.worker import select_device
 
 HOST_PORTS, NPU_PORTS = "HCCL_HOST_SOCKET_PORT_RANGE", "HCCL_NPU_SOCKET_PORT_RANGE"
 VISIBLE = "ASCEND_RT_VISIBLE_DEVICES"
@@ -111,7 +111,7 @@ def after_another_process(release_s, device=0, exits_cleanly=False, waits=False)
 
     def second(file):
         if waits:
-            NPU.select(device)
+            select_device(device)
         return all_reduce(device, 0, 1, file)
 
     with tempfile.TemporaryDirectory() as folder:

@@ -11,11 +11,10 @@ from rallypoint.cli.check.devices import describe_duration
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
 from rallypoint.model.errors import UnusableError
+from rallypoint.npu import worker
 from rallypoint.npu.pool import RELEASE, TIMEOUT, lease_devices
+from rallypoint.npu.worker import DeviceError, Phase
 from rallypoint.testing import ClusterError, EtcdMachine, RealCluster, run_machine
-from rallypoint.testing.devices import worker
-from rallypoint.testing.devices.kinds import DeviceError, Devices
-from rallypoint.testing.devices.worker import Phase
 from rallypoint.testing.handlers.machine import ROUND
 from rallypoint.testing.handlers.machines import MACHINES
 from rallypoint.testing.handlers.session import open_session
@@ -43,8 +42,6 @@ def emulated(cann):
         ([Phase.WAITING], "hang", False),
         ([Phase.WAITING, Phase.GATHERING], RuntimeError("EJ0001"), True),
         ([Phase.WAITING, Phase.GATHERING], LookupError("no such key"), False),
-        ([Phase.WAITING, Phase.GATHERING], RuntimeError("but store->get('0') got error: no such key"), False),
-        ([Phase.WAITING, Phase.GATHERING, Phase.WAITING], "hang", False),
     ],
 )
 def test_a_worker_blames_its_device_only_for_what_happens_within_cann(phases, ending, is_of_device):
@@ -64,7 +61,7 @@ def test_a_worker_blames_its_device_only_for_what_happens_within_cann(phases, en
 
 def test_the_backends_take_turns_unless_there_are_devices_and_processes_for_several():
     def minutes(devices, processes):
-        text = describe_duration(MACHINES.values(), 2, 15, Devices("npu", devices, "", "", {}), processes)
+        text = describe_duration(MACHINES.values(), 2, 15, devices, processes)
         return int(text.partition("about ")[2].split()[0])
 
     assert minutes(32, 8) < minutes(16, 8) < minutes(8, 8) == minutes(32, 1)

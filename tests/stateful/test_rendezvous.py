@@ -30,7 +30,6 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.npu.cann import DRIVER
 from rallypoint.npu.pool import VISIBLE
 from rallypoint.testing import PyTorchEtcdMachine, run_machine
-from rallypoint.testing.devices.kinds import NPU, kind_of
 from rallypoint.testing.handlers.machine_runner import MAX_DEVICES
 from rallypoint.testing.handlers.machines import MACHINES
 from rallypoint.testing.handlers.tried import find_rules_without_effect
@@ -83,20 +82,21 @@ def test_simulated(run, pytestconfig):
 
 def test_rendezvous(run, request, record_property, tell):
     option = request.config.option
-    kind = kind_of(option.device)
 
     def tell_duration(group_s):
         tests = [item for item in request.session.items if getattr(item, "function", None) is test_rendezvous]
         machines = [test.callspec.params["machine"] for test in tests]
         processes = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-        duration = describe_duration(machines, examples, group_s, devices, processes)
-        tell(f"a plain {kind.collectives} group has formed in {group_s:.0f} s. {duration}")
+        duration = describe_duration(machines, examples, group_s, devices.members, processes)
+        tell(f"a plain hccl group has formed in {group_s:.0f} s. {duration}")
 
+    if option.device == "cuda":
+        pytest.fail("this test has no workers for GPUs: pass --device cpu or --device npu", pytrace=False)
     try:
-        is_emulated = kind is NPU and not DRIVER.exists() and VISIBLE not in os.environ
+        is_emulated = option.device == "npu" and not DRIVER.exists() and VISIBLE not in os.environ
         devices = find_devices(option.device, MAX_DEVICES * len(MACHINES) if is_emulated else None)  # No backend waits.
-        record_property("devices", f"{devices.text}\nnot checked: {devices.not_checked}")
-        must_take_turns = kind.is_leased and devices.members < MAX_DEVICES * len(MACHINES)
+        record_property("devices", devices.text)
+        must_take_turns = option.device == "npu" and devices.members < MAX_DEVICES * len(MACHINES)
         examples = option.examples or (1 if must_take_turns else 2)
         where = devices.kind, devices.environment, option.endpoint
         results = run("real", examples, *where, on_first_group=tell_duration)

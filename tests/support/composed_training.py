@@ -230,8 +230,6 @@ class Training:
     def run_plainly(self):
         self.train(PlainRound(self.backend))
         dist.barrier()
-        if self.device.type == "cuda":
-            dist.destroy_process_group()  # A thread of NCCL may still be sending, and a fork exits at once.
 
     def run_in_rounds(self):
         def pass_on(chain, buffer, original=Chain.pass_on):

@@ -3,39 +3,39 @@
 Only forks may touch a device, because the children of a process that has done so cannot.
 """
 
+import importlib
 import os
 from typing import NamedTuple
 
 import pytest
 import torch
 
-from rallypoint.model.errors import UnusableError
 from rallypoint.npu.cann import DRIVER
-from rallypoint.testing.devices.kinds import GPU, NPU, kind_of
+from rallypoint.npu.worker import select_device
 from rallypoint.testing.processes.network import isolated
+
+BACKENDS = {"cpu": "gloo", "cuda": "nccl", "npu": "hccl"}
 
 
 class Devices(NamedTuple):
-    """A job on them can have ``count`` workers."""
-
     kind: str = "cpu"
     count: int = 3
-    text: str = "devices: CPU, gloo"
-    not_checked: str = "keep_workers on GPUs and on NPUs (see --device)"
+    name: str = "CPU process"
+
+    def __str__(self):
+        return f"{self.count} x {self.name}, {self.backend}, torch {torch.__version__}"
 
     @property
     def backend(self):
-        return kind_of(self.kind).collectives
+        return BACKENDS[self.kind]
 
     def select(self, rank):
-        """Call this once in each worker. It keeps its device, even if its rank changes."""
-        if self.kind == "npu":
-            os.environ["HCCL_SOCKET_IFNAME"] = "lo"  # The job's network has no other interface.
-            os.environ.pop("HCCL_IF_IP", None)
-        elif self.kind == "cuda":  # The results are compared bit by bit.
-            os.environ["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8"
-            torch.backends.cudnn.deterministic = True
-        return torch.device(kind_of(self.kind).select(rank))
+        if self.kind == "cpu":
+            return torch.device("cpu")
+        os.environ[f"{self.backend.upper()}_SOCKET_IFNAME"] = "lo"  # The job's network has no other interface.
+        os.environ.pop("HCCL_IF_IP", None)
+        (select_device if self.kind == "npu" else torch.cuda.set_device)(rank)
+        return torch.device(self.kind, rank)
 
     def can_run(self, script):
         """An NPU has no float64, and not every torch_npu has PyTorch's fused optimizers. Unusual parts need CPUs."""
@@ -49,31 +49,26 @@ CPUS = Devices()
 
 
 def find_devices(kind):
-    """Fail the test unless they can take at least two workers."""
+    """Fail the test unless there are at least two."""
+    if kind == "cpu":
+        return CPUS
+    if kind == "npu" and (problem := _import_torch_npu()):
+        pytest.fail(f"--device npu: {problem}: install torch-npu, and source CANN's set_env.sh", pytrace=False)
+    if len(names := _list_names(kind)) < 2:
+        pytest.fail(f"--device {kind} needs 2 devices, and torch {torch.__version__} sees {len(names)}", pytrace=False)
+    is_emulated = kind == "npu" and not DRIVER.exists()
+    return Devices(kind, min(len(names), CPUS.count), "emulated NPU (no hardware)" if is_emulated else names[0])
+
+
+def _import_torch_npu():
     try:
-        return {"cpu": Devices, "cuda": _find_gpus, "npu": _find_npus}[kind]()
-    except UnusableError as error:
-        raise pytest.fail.Exception(f"--device {kind}: {error}", pytrace=False) from None
-
-
-def _find_gpus():
-    found = GPU.find()
-    return Devices(found.kind, CPUS.count, found.text, found.not_checked)
-
-
-def _find_npus():
-    """The workers are forks of this process, so it must already have the environment of CANN or of its emulation."""
-    try:
-        NPU.prepare()
+        importlib.import_module("torch_npu")
     except ImportError as error:
-        raise UnusableError("no torch_npu", str(error), "install torch-npu, and source CANN's set_env.sh") from None
-    if len(names := _list_npus()) < 2:
-        raise UnusableError("too few NPUs", f"torch {torch.__version__} sees {len(names)}", "show at least 2")
-    count, name = min(len(names), CPUS.count), names[0] if DRIVER.exists() else "emulated NPU (no hardware)"
-    text = f"devices: {count} x {name}, hccl, torch {torch.__version__}"
-    return Devices("npu", count, text, "keep_workers on GPUs (see --device)")
+        return str(error)
+    return ""
 
 
 @isolated(300)
-def _list_npus():
-    return [torch.npu.get_device_name(index) for index in range(torch.npu.device_count())]
+def _list_names(kind):
+    module = torch.get_device_module(kind)
+    return [module.get_device_name(index) for index in range(module.device_count())]

@@ -14,7 +14,7 @@ import click
 from rich.console import Console
 from rich.text import Text
 
-from rallypoint.cli.check.devices import describe_duration, find_devices, time_first_group
+from rallypoint.cli.check.devices import Devices, describe_duration, find_devices, time_first_group
 from rallypoint.cli.check.parts import PARTS, Options, Part, Task
 from rallypoint.cli.check.proof_cache import REUSED
 from rallypoint.cli.check.report import page
@@ -25,7 +25,6 @@ from rallypoint.cli.shared.options import file_option, json_option, number_optio
 from rallypoint.cli.shared.progress import activity
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED
-from rallypoint.testing.devices.kinds import DEVICE_KINDS, Devices, kind_of
 from rallypoint.testing.handlers.machines import MACHINES
 from rallypoint.testing.processes.parallel import IDLE_SHARES_FACTOR, NoResultError, run_as_completed
 
@@ -67,7 +66,7 @@ NOT_CHECKED_EVER = (
 @number_option("--examples", 5, None, "Number of random jobs for each backend.", default=20)
 @click.option("--seed", type=int, default=0, show_default=True, help="The same seed gives the same random jobs.")
 @click.option(
-    "--device", type=click.Choice(list(DEVICE_KINDS)), default="cpu", show_default=True, help="What the workers use."
+    "--device", type=click.Choice(["cpu", "npu"]), default="cpu", show_default=True, help="What the workers use."
 )
 @number_option("--nproc", 1, 64, "Number of NPUs to use.  [default: all visible ones, or 8 emulated ones]")
 @file_option("--html", "html_file", "Write all results to one HTML page. It needs no network.")
@@ -86,9 +85,8 @@ def command(
     """Check the model, the TLA+ specification, and real jobs on a real etcd and a real TCPStore.
 
     This searches the model, runs TLC, and compares both state graphs. It starts torchrun jobs, and runs random jobs
-    with real processes and faults. With --device cuda, the workers also communicate by nccl, and share the GPUs that
-    there are. With --device npu they use hccl: on real NPUs if there are any, else on an emulation of CANN. The report
-    says which.
+    with real processes and faults. With --device npu, the workers also communicate by hccl: on real NPUs if there
+    are any, else on an emulation of CANN. The report says which.
 
     It begins with the etcd rendezvous, and prints each verdict as it arrives.
 
@@ -103,8 +101,8 @@ def command(
     console.print(devices.text)
     started = time.monotonic()
     options = Options(examples, seed, devices)
-    if kind_of(device).is_accelerator:
-        _try_devices(parts, options, console)
+    if device == "npu":
+        _try_npus(parts, options, console)
     planned = [step for part in parts.values() for step in part.plan(options)]
     timeout_s = (BASE_TIMEOUT_S + 120 * examples) * devices.slowdown
     results = _run_tasks([step for step in planned if isinstance(step, Task)], timeout_s, console)
@@ -131,18 +129,17 @@ def command(
     return 0 if holds else 1
 
 
-def _try_devices(parts: Mapping[str, Part], options: Options, console: Console) -> None:
-    """Form a plain group if a part needs the devices, and say what its time means. Raises UnusableError."""
+def _try_npus(parts: Mapping[str, Part], options: Options, console: Console) -> None:
+    """Form a plain group if a part needs the NPUs, and say what its time means. Raises UnusableError."""
     if not (users := [name for name, part in parts.items() if part.uses_devices]):
         return
-    devices, kind = options.devices, kind_of(options.devices.kind)
-    group_s = time_first_group(devices)
-    console.print(f"A plain {kind.collectives} group of size {devices.members} has formed in {group_s:.0f} s.")
+    group_s, count = time_first_group(options.devices), options.devices.members
+    console.print(f"A plain hccl group of size {count} has formed in {group_s:.0f} s.")
     if "stateful" in users:
         processes = IDLE_SHARES_FACTOR * PROCESSORS
-        console.print(describe_duration(MACHINES.values(), options.machine_examples, group_s, devices, processes))
-        if kind.is_leased and (others := [name for name in users if name != "stateful"]):
-            console.print(f"The jobs of {' and '.join(others)} need the same {kind.noun}s, so their time comes on top.")
+        console.print(describe_duration(MACHINES.values(), options.machine_examples, group_s, count, processes))
+        if others := [name for name in users if name != "stateful"]:
+            console.print(f"The jobs of {' and '.join(others)} need the same NPUs, so their time comes on top.")
 
 
 def _boundary(rows: Sequence[Row], devices: Devices, left_out: Sequence[str]) -> dict[str, str]:

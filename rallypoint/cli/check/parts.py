@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from enum import IntEnum, auto
 from functools import partial
 
+from rallypoint.cli.check.devices import Devices
 from rallypoint.cli.check.formal import check_model, check_tla, is_refinement
 from rallypoint.cli.check.live import check_torchrun, check_whole_jobs, subject_of_backend
 from rallypoint.cli.check.proof_cache import prove_unless_unchanged
@@ -23,7 +24,6 @@ from rallypoint.cli.shared import spaces
 from rallypoint.impl.etcd_server import find_etcd
 from rallypoint.model.verdicts import NOT_CHECKED
 from rallypoint.spec.protocols import JOB, MODELLED, of_module
-from rallypoint.testing.devices.kinds import Devices
 from rallypoint.testing.handlers.machines import MACHINES, MACHINES_FOR_TLC
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.processes import network

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from rallypoint.cli.check.devices import Devices
 from rallypoint.cli.check.live import subject_of_backend
 from rallypoint.cli.check.rows import Checked, Seen, checking
 from rallypoint.spec.protocols import REGISTER
 from rallypoint.testing.cluster import ClusterError, NodeKind
-from rallypoint.testing.devices.kinds import Devices, kind_of
 from rallypoint.testing.handlers.machine import RendezvousMachine
 from rallypoint.testing.handlers.machine_runner import find_violation, run_machine
 from rallypoint.testing.handlers.machines import MACHINES, MACHINES_FOR_TLC
@@ -60,8 +60,7 @@ def check_examples(
             if idle := find_rules_without_effect(results, devices.members):
                 raise ClusterError(f"these rules have had no effect: {', '.join(idle)}")
             sizes = [describe_count(total.counts[count], count) for count in COUNTS if total.counts[count]]
-            groups = describe_count(total.counts["groups"], f"{kind_of(devices.kind).collectives} groups")
-            row.size = ", ".join([*sizes, groups])
+            row.size = ", ".join([*sizes, describe_count(total.counts["groups"], f"{devices.collectives} groups")])
             row.detail = total.failure
     runs = total.replayed_runs if uses_tlc else []
     return Checked([row], Seen(runs=runs, kinds=count_steps(runs)))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from rallypoint.npu.worker import DeviceError
 from rallypoint.testing.cluster import Fault, FaultKind, KillPoint, NodeKind
-from rallypoint.testing.devices.kinds import DeviceError, kind_of
 from rallypoint.testing.gates.faults import Plan
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.checker import PromiseChecker
@@ -31,7 +31,7 @@ class HandlerAgents:
         self._history = cluster.history
         self._checker = checker
         self._start_replacement = start_replacement
-        self._gathering_s = 0.0  # No node acts while workers gather, which takes seconds on accelerators.
+        self._gathering_s = 0.0  # No node acts while workers gather, which takes seconds on NPUs.
         self._devices_used_at = 0.0
 
     def call(self, node: HandlerNode, method: Method, timeout_s: float = 0) -> None:
@@ -94,9 +94,7 @@ class HandlerAgents:
         self._gathering_s += cluster.now - began_at
         for end in ends:
             if isinstance(end.outcome, DeviceError) and not self._checker.violation:
-                kind = kind_of(cluster.hosts.device)
-                what = f"one of the {kind.noun}s has failed in a round whose ranks and store work with gloo"
-                raise kind.explain(what, end.outcome)
+                raise end.outcome.explain("an NPU has failed in a round whose ranks and store work with gloo")
         if not has_dead_peer and len(ends) == len(members):
             self._history.record(on.Gathered(cluster.now, next((it for it in members if it.is_ours), members[0]), ends))
             cluster.counts["groups"] += not self._checker.violation

@@ -1,4 +1,4 @@
-"""Forms one plain group before a test uses accelerators, so that a problem of the devices is not taken for a bug.
+"""Forms one plain hccl group before a test uses the NPUs, so that a problem of the devices is not taken for a bug.
 
 Its workers are forks like those of the test. But they have fixed ranks and a file as their store, so neither etcd nor a
 rendezvous takes part.
@@ -14,26 +14,27 @@ from tempfile import TemporaryDirectory
 
 from torch._C._distributed_c10d import FileStore
 
-from rallypoint.testing.devices.kinds import DeviceError, kind_of
-from rallypoint.testing.devices.worker import Given, prove
+from rallypoint.npu.pool import start_timeout
+from rallypoint.npu.worker import DeviceError, Given, prove
 from rallypoint.testing.handlers.process import gather_timeout
 from rallypoint.testing.processes.fork_server import ForkServer
 
+FAILURE = "the NPUs cannot form a plain hccl group, so no rendezvous has been tested"
 
-def form_first_group(fork_server: ForkServer, world: int) -> float:
-    """Let so many workers gather all ranks, and return how many seconds that took. Raises UnusableError."""
-    kind, began_at = kind_of(fork_server.device), time.monotonic()
+
+def form_first_group(fork_server: ForkServer, devices: int) -> float:
+    """Let a worker on each device gather all ranks, and return how many seconds that took. Raises UnusableError."""
+    began_at = time.monotonic()
     with TemporaryDirectory(prefix="rallypoint-group-") as folder, ExitStack() as workers:
         pipes = []
-        for rank in range(world):
-            pid, pipe = fork_server.start(_run_worker, (kind.name, str(Path(folder, "store")), rank, world))
+        for rank in range(devices):
+            pid, pipe = fork_server.start(_run_worker, (str(Path(folder, "store")), rank, devices))
             workers.callback(fork_server.end, pid)
             pipes.append(workers.enter_context(pipe))
         try:
-            _await_results(pipes, gather_timeout(kind.name) + kind.start_timeout())
+            _await_results(pipes, gather_timeout("npu") + start_timeout())
         except DeviceError as error:
-            what = f"the {kind.noun}s cannot form a plain {kind.collectives} group, so no rendezvous has been tested"
-            raise kind.explain(what, error) from None
+            raise error.explain(FAILURE) from None
     return time.monotonic() - began_at
 
 
@@ -53,9 +54,9 @@ def _await_results(pipes: list[Connection], timeout_s: float) -> None:
             raise result if isinstance(result, DeviceError) else DeviceError(f"a worker has got {result}")
 
 
-def _run_worker(place: tuple[str, str, int, int], pipe: Connection) -> None:
-    device, file, rank, world = place
+def _run_worker(place: tuple[str, int, int], pipe: Connection) -> None:
+    file, rank, world = place
     try:
-        pipe.send(prove(device, FileStore(file, world), rank, world, 0, gather_timeout(device)))
+        pipe.send(prove("npu", FileStore(file, world), rank, world, 0, gather_timeout("npu")))
     except RuntimeError as error:
         pipe.send(error if isinstance(error, DeviceError) else DeviceError(str(error), is_slow=True))

@@ -45,7 +45,7 @@ class MachineActions(MachineBase):
             self.session = self._resources.enter_context(self.open_session(""))
         devices = self.session.max_nodes
         low, high = (min(size, devices) for size in nnodes)
-        workers = min(world["workers"], devices // high) if self.session.has_accelerators else world["workers"]
+        workers = min(world["workers"], devices // high) if self.session.device == "npu" else world["workers"]
         job = JobSpec(self.backend, low, high, 0, self.conf, kind=self.kind, bug=self.bug, workers=workers)
         job = replace(job, seed=world["timing"], store_members=self.real_members)
         if cluster == "simulated":

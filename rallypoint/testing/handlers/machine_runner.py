@@ -19,12 +19,12 @@ from hypothesis.reporting import current_reporter, with_reporter
 from hypothesis.stateful import run_state_machine_as_test
 
 from rallypoint.model.errors import UnusableError
-from rallypoint.testing.devices.kinds import kind_of
+from rallypoint.npu.pool import pool_size
 from rallypoint.testing.handlers.first_group import form_first_group
 from rallypoint.testing.handlers.machine import RendezvousMachine
 from rallypoint.testing.handlers.machine_steps import count_steps
 from rallypoint.testing.handlers.session import SESSION_TIMEOUT_S, Session, SimulatedSession
-from rallypoint.testing.handlers.tried import find_rules_without_effect
+from rallypoint.testing.handlers.tried import MAX_NODES, find_rules_without_effect
 from rallypoint.testing.processes.network import isolated
 from rallypoint.testing.reporting import silence_logs
 from rallypoint.testing.results import Result
@@ -53,10 +53,10 @@ def run_machine(
     Hypothesis's profile, ``--hypothesis-seed``, and ``@settings`` and ``@seed`` on the machine's class apply as usual,
     unless ``examples`` and ``seed`` say otherwise. There are no deadlines and no health checks.
 
-    ``cluster`` is "real" or "simulated". Only the real one uses the next three arguments: ``device`` is "cpu", "cuda"
-    or "npu", NPUs need the ``environment`` of ``find_cann``, and without an ``endpoint`` it starts an etcd of its own.
-    ``on_example`` gets the number of each example as it begins. Before the first one, GPUs or NPUs form a plain group,
-    and ``on_first_group`` gets the seconds that this has taken.
+    ``cluster`` is "real" or "simulated". Only the real one uses the next three arguments: for NPU workers, ``device``
+    is "npu" and ``environment`` that of ``find_cann``, and without an ``endpoint`` it starts an etcd of its own.
+    ``on_example`` gets the number of each example as it begins. Before the first one, NPUs form a plain hccl group, and
+    ``on_first_group`` gets the seconds that this has taken.
 
     Raises the error of the smallest example that fails, and UnusableError if the machine's attributes, etcd or the
     devices cannot be used. Warns if a rule has had no effect in any example, and names the promises that a
@@ -65,13 +65,13 @@ def run_machine(
     if not (isinstance(machine, type) and issubclass(machine, RendezvousMachine)):
         raise UnusableError("this is no machine", repr(machine), "pass a class that derives from RendezvousMachine")
     machine.check_attributes(cluster)
-    devices = min(MAX_DEVICES, kind_of(device).count_workers(environment or os.environ))
+    devices = min(MAX_DEVICES, pool_size(environment or os.environ)) if device == "npu" else MAX_NODES
 
     def run_examples() -> list[Result]:
         with ExitStack() as resources:
             if cluster == "real":
                 session = resources.enter_context(machine.open_session(endpoint, device, environment, devices))
-                if session.has_accelerators:
+                if device == "npu":
                     on_first_group(form_first_group(session.fork_server, devices))
             else:
                 session = SimulatedSession()

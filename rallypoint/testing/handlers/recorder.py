@@ -14,7 +14,6 @@ from functools import partial
 from typing import Any
 
 from rallypoint.testing.cluster import Cluster, Fault, FaultKind, HostKind, JobSpec, LogLine, NodeKind, NodeSpec, Worker
-from rallypoint.testing.devices.kinds import kind_of
 from rallypoint.testing.gates.faults import LOSSES, STALLS, Fate, RequestKind
 from rallypoint.testing.gates.injector import InterceptedRequest, Strike
 from rallypoint.testing.handlers import events as on
@@ -34,8 +33,7 @@ from rallypoint.testing.schedule import Method
 
 BLOCK_TIMEOUT_S = 3.0  # PyTorch's handlers sleep for a second now and then.
 NEEDLESS_WAIT_S = 0.02  # A wait for something that has already happened ends within this time.
-# A standby waits while many groups open their devices.
-ACCELERATOR_CONF = dict.fromkeys(("timeout", "join_timeout"), 86_400)
+NPU_CONF = dict.fromkeys(("timeout", "join_timeout"), 86_400)  # A standby waits while many groups open their devices.
 
 
 class Recorder(Cluster):
@@ -107,8 +105,8 @@ class Recorder(Cluster):
         place = {"backend": job.backend, "endpoint": endpoint, "run_id": self.protocol.run_id}
         own = {"min_nodes": job.min_nodes, "max_nodes": job.max_nodes, "local_addr": None if is_alike else address}
         parameters = {**self.protocol.conf, **node.options, **place, **own}
-        if kind_of(device).is_accelerator and parameters.keys().isdisjoint(ACCELERATOR_CONF):
-            parameters |= ACCELERATOR_CONF
+        if device == "npu" and parameters.keys().isdisjoint(NPU_CONF):
+            parameters |= NPU_CONF
         # If PyTorch's dynamic handler shares a TCPStore, it fails when a node joins a running job (defect D-A).
         environment = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": str(int(job.kind is not NodeKind.PYTORCH_HANDLER))}
         bug = "" if node.kind is NodeKind.PYTORCH_HANDLER else job.bug

@@ -12,8 +12,8 @@ from dataclasses import replace
 from typing import Any
 
 from rallypoint.model.errors import UnusableError
+from rallypoint.npu.pool import lease_for
 from rallypoint.testing.cluster import ClusterError, JobSpec
-from rallypoint.testing.devices.kinds import kind_of
 from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.hosts import RealHosts
 from rallypoint.testing.handlers.registry import PROTOCOLS
@@ -38,7 +38,6 @@ class Session:
 
     def __init__(self, server: Any, fork_server: Any, max_nodes: int = MAX_NODES, device: str = "cpu") -> None:
         self.device = device
-        self.has_accelerators = kind_of(device).is_accelerator
         self.max_nodes = max_nodes
         self.owns_store = not isinstance(server, RunningEtcd)
         self.results: list[Result] = []
@@ -90,7 +89,7 @@ def open_session(
     """Start a store with so many ``members``, or use the etcd at ``endpoint``. Raises UnusableError."""
     server_type = PROTOCOLS[backend].server_type
     with ExitStack() as resources:
-        leased = resources.enter_context(kind_of(device).reserve(environment or os.environ, max_nodes))
+        leased = resources.enter_context(lease_for(device, environment or os.environ, max_nodes))
         fork_server = resources.enter_context(closing(ForkServer(device, leased)))
         server = RunningEtcd(endpoint, server_type.client_type) if endpoint else server_type(members, fork_server)
         yield Session(resources.enter_context(closing(server)), fork_server, max_nodes, fork_server.device)

@@ -140,7 +140,7 @@ def run_job(
 ) -> str:
     """Run a job whose workers each contribute 1 to an all-reduce. Return what went wrong, or "" if nothing did.
 
-    With an accelerator as ``device``, ``environment`` is what ``DeviceKind.reserve`` yields for ``nodes`` workers.
+    ``device`` is "cpu" (gloo) or "npu" (hccl), for which ``environment`` is that of a lease of ``nodes`` devices.
     An agent that overstays has exit code -1. ``forked`` agents are forks of this process and need not import torch;
     they have its environment, and their workers use the CPU.
     """
@@ -155,7 +155,7 @@ def run_job(
             job.start(node)
         ended = job.let_go(timeout)
         if any(codes := tuple(ended.get(node, -1) for node in names)):
-            job.check_devices(device)
+            job.check_devices()
             return f"agents ended with exit codes {codes}: " + " | ".join(job.log(node)[-600:] for node in names)
         workers = {one.node: one for one in job.told()}.values()
     if (ranks := sorted(one.rank for one in workers)) != list(range(nodes)):

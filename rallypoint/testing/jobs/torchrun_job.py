@@ -24,7 +24,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.testing.devices.kinds import DeviceError, kind_of
 from rallypoint.testing.jobs.worker import DEVICE_ERRORS
 from rallypoint.testing.processes import tree
 from rallypoint.testing.processes.child import FORK, wait_until
@@ -164,13 +163,14 @@ class TorchrunJob:
         """Create one of the files that the workers obey."""
         (self.path / name).touch()
 
-    def check_devices(self, device: str) -> None:
-        """Raise UnusableError if a worker could not open its device, because the job is not to blame for the rest."""
+    def check_devices(self) -> None:
+        """Raise UnusableError if a worker could not open its NPU, because the job is not to blame for what follows."""
         file = self.path / DEVICE_ERRORS
         if file.exists() and (lines := file.read_text().split("\n")[:-1]):
+            from rallypoint.npu.worker import DeviceError
+
             is_slow = lines[0].startswith("Timeout (")  # faulthandler has written this.
-            kind = kind_of(device)
-            raise kind.explain(f"a worker cannot open its {kind.noun}", DeviceError(lines[0], is_slow))
+            raise DeviceError(lines[0], is_slow).explain("a worker cannot open its NPU")
 
     def log(self, node: str) -> str:
         file = self.path / f"{node}.log"

@@ -5,7 +5,7 @@ collective, rank 0 sends a random token, by which a test can tell groups apart. 
 ``fail-NODE`` one worker of that node, and ``saving-NODE`` keeps its workers busy after the last collective.
 
 With JOB_IDLE it only waits for that file, and so outlives its peers. Other launchers run this script, too,
-so it needs nothing of rallypoint except on accelerators.
+so it needs nothing of rallypoint except on NPUs.
 """
 
 from __future__ import annotations
@@ -19,10 +19,9 @@ import os
 import signal
 import socket
 import sys
-import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from typing import NoReturn
 
@@ -87,43 +86,40 @@ def _connect(address: str) -> socket.socket:
     return connection
 
 
-def open_device(device: str, rank: int) -> str:
-    """Open the accelerator, and return the name of its collective library.
+def open_npu(rank: int) -> None:
+    """Open the device. If that fails or takes too long, leave the reason in ``DEVICE_ERRORS`` for the test."""
+    from rallypoint.npu.pool import release_time, start_timeout
+    from rallypoint.npu.worker import DeviceError, prepare, select_device
 
-    If that fails or takes too long, leave the reason in ``DEVICE_ERRORS`` for the test.
-    """
-    from rallypoint.testing.devices.kinds import DeviceError, kind_of
-
-    kind = kind_of(device)
-    kind.prepare()
+    prepare("npu")
     with open(DEVICE_ERRORS, "a") as file:
         # A timer in Python would never fire, because torch_npu keeps the GIL while it opens a device.
-        faulthandler.dump_traceback_later(kind.start_timeout() + kind.release_time(), file=file)
+        faulthandler.dump_traceback_later(start_timeout() + release_time(), file=file)
         try:
-            kind.select(rank)
+            select_device(rank)
         except DeviceError as error:
             print(error, file=file)
             raise
         finally:
             faulthandler.cancel_dump_traceback_later()
-    return kind.collectives
 
 
 def torch_group(rank: int, device: str) -> Callable[[int], int]:
-    """Form a group on this kind of device, and return a collective that gives everyone the sum of all numbers."""
+    """Form a group with gloo or hccl, and return a collective that gives everyone the sum of all numbers."""
     gc.disable()  # Collecting among torch's objects, now and at the exit, would take a quarter of a short job's time.
     import torch
     import torch.distributed as dist
 
     gc.freeze()
     gc.enable()
-    backend = "gloo" if device == "cpu" else open_device(device, rank)
+    if device == "npu":
+        open_npu(rank)
     timeout = timedelta(seconds=seconds) if (seconds := collective_timeout_s()) else None
-    dist.init_process_group(backend, timeout=timeout)
+    dist.init_process_group({"cpu": "gloo", "npu": "hccl"}[device], timeout=timeout)
 
     def all_reduce(number: int) -> int:
         total = torch.tensor([float(number)], device=device)
-        dist.all_reduce(total, async_op=True).wait()  # With NCCL, only such a wait raises if the collective fails.
+        dist.all_reduce(total)
         return int(total.item())
 
     return all_reduce
@@ -138,23 +134,6 @@ def fail(*signal_arguments: object) -> NoReturn:
     os._exit(3)
 
 
-@contextmanager
-def lose_peer_after(seconds: float | None) -> Iterator[None]:
-    """End this worker as one that has lost a peer, if the block takes so long."""
-
-    def give_up() -> None:
-        record("lost peer", "failures")
-        os._exit(1)
-
-    timer = threading.Timer(seconds or 0, give_up)
-    if seconds:
-        timer.start()
-    try:
-        yield
-    finally:
-        timer.cancel()
-
-
 def stop_slowly(*signal_arguments: object) -> None:
     delay("JOB_STOP_S")
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -167,9 +146,7 @@ def train(node: str, rank: int, device: str) -> None:
     def broadcast(number: int) -> int:
         return collective(number if rank == 0 else 0)
 
-    # NCCL connects the ranks in the first collective, where it would wait forever for a peer that hangs.
-    with lose_peer_after(collective_timeout_s() if device else None):
-        token = broadcast(int.from_bytes(os.urandom(TOKEN_BYTES), "big"))
+    token = broadcast(int.from_bytes(os.urandom(TOKEN_BYTES), "big"))
     os.environ["JOB_TOKEN"] = f"{token:06x}"
     record("connected")
     while not broadcast(int(os.path.exists("finish"))):
@@ -214,8 +191,6 @@ def main(device: str = "") -> None:
         time.sleep(2 * STEP_S)  # A real worker also needs a moment to raise and to exit.
         record("lost peer", "failures")
         raise
-    if device:
-        time.sleep(2 * STEP_S)  # A thread of NCCL may still be sending the last collective to the peers.
     delay("JOB_FINISH_S")
     while os.path.exists(f"saving-{node}"):
         time.sleep(STEP_S)

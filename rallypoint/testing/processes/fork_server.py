@@ -19,17 +19,12 @@ from multiprocessing.reduction import recv_handle, send_handle
 from typing import Any
 
 from rallypoint.model.errors import UnusableError
-from rallypoint.testing.devices.kinds import kind_of
 from rallypoint.testing.processes.child import FORK, ChildError, fork, spawn
 from rallypoint.testing.processes.imports import lasting_objects
 
 IMPORT_TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 20.0
-PRELOADED = (
-    "rallypoint.impl.dynamic_rendezvous",
-    "rallypoint.impl.etcd_rendezvous",
-    "rallypoint.testing.devices.worker",
-)
+PRELOADED = ("rallypoint.impl.dynamic_rendezvous", "rallypoint.impl.etcd_rendezvous")
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "OPENBLAS_NUM_THREADS": "1",
@@ -43,7 +38,7 @@ ENVIRONMENT = {
 class ForkServer:
     """Forks and reaps node processes until it is closed. ``threads`` counts the threads of its own process.
 
-    The nodes get this ``environment``, and form their groups on this ``device``, which is a name in ``DEVICE_KINDS``.
+    The nodes get this ``environment``, and form their groups on this ``device``, which is "cpu" or "npu".
     """
 
     def __init__(self, device: str = "cpu", environment: Mapping[str, str] = os.environ) -> None:
@@ -94,7 +89,9 @@ def serve(control: Connection, device: str) -> None:
     with lasting_objects():
         for module in PRELOADED:
             import_module(module)
-    kind_of(device).prepare()
+        from rallypoint.npu.worker import prepare
+
+    prepare(device)
     nodes: dict[int | None, BaseProcess] = {}
     try:
         control.send(_count_threads())

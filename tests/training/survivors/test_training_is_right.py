@@ -2,7 +2,7 @@
 
 Only a script with a mistake may fail instead, after a fault, and with an error that names the cause.
 Going back to the checkpoint is always right, so three in five examples also demand that no step is repeated.
-With ``--device cuda`` or ``--device npu``, the first two tests train on this machine's devices. One GPU is enough.
+With ``--device cuda`` or ``--device npu``, the first two tests train on this machine's devices.
 """
 
 import os
@@ -110,10 +110,9 @@ def may_lose_steps(script, events, devices):
 @pytest.fixture(scope="module")
 def devices(request):
     found = find_devices(request.config.option.device)
-    summary = f"the property of keep_workers ran on these {found.text}\nnot checked: {found.not_checked}"
-    for item in request.session.items:
+    for item in request.session.items if found != CPUS else ():
         if item.path == request.path and "devices" in item.fixturenames:
-            item.user_properties.append(("devices", summary))
+            item.user_properties.append(("devices", f"the property of keep_workers ran on {found}"))
     return found
 
 
