@@ -98,7 +98,19 @@ def _explain_loss_of_run(view: View, *, is_expiry: bool) -> Finding | None:
     return None if is_empty else Finding(NOT_CHECKED, "all keys of the run were removed")
 
 
+def _is_step_of_gc(view: View, new: Document | None, *, is_expiry: bool) -> bool:
+    """``rallypoint gc`` replaces a deserted round by a reservation, and deletes that again if a node has come."""
+    if (old := view.document) is None:
+        return False
+    if new is None:
+        return old.status == docs.SETUP and old.creator is not None and not is_expiry
+    is_deserted = old.status in (docs.JOINABLE, docs.FINAL) and (view.has_lost_node or not docs.size(old))
+    return is_deserted and new.status == docs.SETUP and new.creator is not None
+
+
 def _explain(view: View, new: Document | None, *, is_expiry: bool) -> Finding:
+    if _is_step_of_gc(view, new, is_expiry=is_expiry):
+        return Finding(NOT_CHECKED, "this change is no step of a node, but one that `rallypoint gc --remove` makes")
     old = view.document
     source, target = (docs.ABSENT if it is None else it.status for it in (old, new))
     names = [row.name for row in docs.TRANSITIONS if (row.source, row.target) == (source, target)]

@@ -20,9 +20,9 @@ from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.impl.core.retry import retry_while_unavailable, sleep_within
 from rallypoint.impl.transport.etcd_http import Answer, Node, Refusal
 from rallypoint.model.errors import Unavailable, UnusableError
-from rallypoint.model.etcd.document import CLOSED
-from rallypoint.model.etcd.rules import Rules, active_version_key, version_directory
-from rallypoint.model.text import printable
+from rallypoint.model.etcd.document import CLOSED, SETUP
+from rallypoint.model.etcd.rules import Rules, active_version_key, version_counter_key, version_directory
+from rallypoint.model.text import is_number, printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
 from rallypoint.spec.etcd_changes import Finding, View, begin, observe, with_keep_alives
 
@@ -125,9 +125,13 @@ class Watch:
 
     def _list_keep_alives(self, view: View) -> frozenset[str] | None:
         """Return the keys of the view's round as they are now, or None if it has no round."""
-        if view.document is None or view.document.version is None:
+        version = view.document and view.document.version
+        if view.document and view.document.status == SETUP:  # Our creator has a keep-alive before its round opens.
+            count = self._read(version_counter_key(view.rules))[0].value or ""
+            version = int(count) if is_number(count) else None
+        if version is None:
             return None
-        directory, _ = self._read(version_directory(view.rules, view.document.version))
+        directory, _ = self._read(version_directory(view.rules, version))
         return frozenset(child.key for child in directory.children)
 
     def _catch_up(self) -> None:

@@ -10,7 +10,7 @@ from rallypoint.model.etcd import system
 from rallypoint.model.etcd.rules import Rules, active_version_key, upstream
 from rallypoint.model.etcd.store import forget_indices
 from rallypoint.model.etcd.system import Budget, Config
-from rallypoint.spec.etcd_changes import View, begin, observe
+from rallypoint.spec.etcd_changes import View, begin, observe, with_keep_alives
 
 RULES = Rules(1, 1, "/run/rdzv")
 KEY = active_version_key(RULES)
@@ -99,6 +99,7 @@ WRONG = {
         None,
         "L-I",
     ),
+    "a healthy round is replaced by a reservation": (FINAL, docs.setup("a"), ""),
     "a close that changes the round": (FINAL, docs.close(HALF), ""),
     "a closed run is opened": (docs.close(FINAL), FINAL, ""),
 }
@@ -115,6 +116,14 @@ def test_a_final_round_may_be_deleted_after_a_loss_but_never_expires():
     view, _ = observe(View(RULES, FINAL, ALIVE), keep_alive("rank_1"), None, is_expiry=True)
     assert observe(view, KEY, None, is_expiry=False)[1] == ("holds", "destroy", "")
     assert observe(view, KEY, None, is_expiry=True)[1].verdict == "violated"
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [(OURS, docs.setup("gc")), (docs.publish(7, None), docs.setup("gc")), (docs.setup("gc"), None)]
+)
+def test_the_steps_of_gc_are_not_checked(old, new):
+    view = with_keep_alives(View(RULES, old), frozenset())
+    assert observe(view, KEY, new and docs.render(new), is_expiry=False)[1].verdict == "not checked"
 
 
 def test_the_loss_of_the_runs_directory_never_holds():

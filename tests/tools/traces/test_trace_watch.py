@@ -118,6 +118,16 @@ def test_the_deletion_of_a_round_holds_only_after_a_loss(trace, keys, etcd_serve
 
 
 @pytest.mark.ci
+def test_a_watch_that_begins_at_a_reservation_knows_the_keep_alive_of_its_creator(trace, keys, etcd_server):
+    keys.write(docs.setup("a"))
+    keys.client.write(f"{keys.root}/version_counter", "2")
+    keys.client.write(f"{keys.root}/v_2/alive_a", "a")
+    opened = docs.join(docs.publish(2, (2, 2)), "a", 2)
+    watched = trace(etcd_server, lambda: (keys.write(opened), keys.client.delete(keys.key)))
+    assert (watched.verdict, watched.steps) == ("violated", ["publish", None])
+
+
+@pytest.mark.ci
 def test_a_reservation_may_expire(trace, etcd_server, prefix):
     def reserve():
         client = etcd_server.get_client()
@@ -145,6 +155,14 @@ def test_a_wrong_change_directly_after_the_close_is_violated(trace, keys, etcd_s
 def test_the_removal_of_the_run_is_not_checked(trace, keys, etcd_server, prefix):
     watched = trace(etcd_server, lambda: (keys.announce(), keys.client.delete(f"{prefix}/run_job", recursive=True)))
     assert (watched.verdict, watched.reason) == ("not checked", "all keys of the run were removed")
+
+
+@pytest.mark.ci
+def test_the_collection_of_a_lost_job_is_not_checked(trace, keys, etcd_server, prefix):
+    collect = ["gc", "--endpoint", etcd_server.get_endpoint(), "--prefix", prefix, "--remove"]
+    watched = trace(etcd_server, lambda: (keys.client.delete(keys.keep_alive), main(collect)))
+    assert watched.verdict == "not checked"
+    assert "rallypoint gc" in watched.reason
 
 
 @pytest.mark.ci
