@@ -125,7 +125,7 @@ class Watch:
 
     def _list_keep_alives(self, view: View) -> frozenset[str] | None:
         """Return the keys of the view's round as they are now, or None if it has no round."""
-        version = view.document and view.document.version
+        version = view.document.version if view.document else None
         if view.document and view.document.status == SETUP:  # Our creator has a keep-alive before its round opens.
             count = self._read(version_counter_key(view.rules))[0].value or ""
             version = int(count) if is_number(count) else None
