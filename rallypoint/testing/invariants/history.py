@@ -288,11 +288,15 @@ class History:
 
     def is_calm(self) -> bool:
         """Is no fault active, and does the job train with all healthy nodes that it has room for?"""
-        if any(incident.end > self.cluster.now for incident in self.incidents):
+        if any(incident.end > self.cluster.now for incident in self.incidents) or self.is_split():
             return False
         members, healthy = self.cluster.training_nodes(), self.healthy_nodes()
         is_full = len(members) == self.round_size(len(healthy)) or not self.must_grow
         return bool(members) and is_full and set(members) <= set(healthy) and self.has_enough_nodes()
+
+    def is_split(self) -> bool:
+        """Do several groups train, although no fault has ever separated their nodes?"""
+        return not self.incidents and sum(group.trains_at(self.cluster.now) for group in self.groups) > 1
 
     def count_failures(self) -> int:
         """Return how many restarts the job may have used up."""

@@ -151,6 +151,15 @@ def test_a_job_that_is_told_to_finish_must_still_form_its_group():
     assert job.violated() == ["JobRecovers"]
 
 
+@pytest.mark.parametrize(("first_ends_at", "violated"), [(None, ["JobRecovers"]), (5, [])])
+def test_a_job_must_not_stay_split_into_two_groups(first_ends_at, violated):
+    job = Job()
+    job.run_workers(1, first_ends_at, *[first_ends_at and Outcome.STOPPED] * 2)
+    job.run_workers(2, None, None, None)
+    job.cluster.now, job.cluster.training_nodes = 1000, lambda: ["A", "B"]
+    assert job.violated() == violated
+
+
 def test_a_simulated_job_checks_the_results_of_each_round():
     with SimulatedCluster(JobSpec("rallypoint-c10d", 2, 2, 1)) as cluster:
         run = JobRun(cluster, policies=False)

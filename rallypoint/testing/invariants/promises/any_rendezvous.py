@@ -241,5 +241,7 @@ def job_recovers(history: History, quiet_s: float) -> Iterator[str]:
     if history.has_ended and has_ended_for_lack_of_a_group(history):
         exits = ", ".join(f"{name} with {code}" for name, code in sorted(history.cluster.exit_codes().items()))
         yield f"the job has ended without a group, although no fault has kept its nodes from forming one ({exits})"
+    if history.is_split():
+        yield f"{quiet_s:.0f} s after the last node has started, the job trains in several groups, without any fault"
     if not history.has_ended and not trains_on_healthy_nodes(history):
         yield describe_standstill(history, quiet_s)
