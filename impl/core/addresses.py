@@ -123,6 +123,15 @@ def connect_in_order(
     raise problem
 
 
+def is_refusing(host: str, port: int, timeout: float) -> bool:
+    """Return whether nothing listens there. Neither a paused process nor a silent machine refuses."""
+    try:
+        connect(host, port, timeout).close()
+    except (OSError, ValueError, OverflowError) as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False
+
+
 def is_this_host(host: str, timeout: float = LOOKUP_TIMEOUT_S) -> bool:
     """Is that one of this machine's own names or addresses?"""
     if host == socket.gethostname():

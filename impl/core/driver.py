@@ -6,20 +6,20 @@ It has the clocks and the pauses. Each decision about the rendezvous is in the p
 from __future__ import annotations
 
 import logging
-import math
 import os
-import threading
 import time
 from collections.abc import Callable
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
-from rallypoint.impl.core.errors import JoinInterruptedError
+from rallypoint.impl.core import interruption
 from rallypoint.impl.core.leases import KEEPER, LeaseRenewer
 from rallypoint.impl.core.outage import OutageMemory
-from rallypoint.impl.core.policy import JoinPolicy
+from rallypoint.impl.core.owner import note_closed_run
+from rallypoint.impl.core.policy import Consultation
 from rallypoint.impl.core.retry import RETRY_PAUSE_S, retry_while_unavailable, sleep_within
 from rallypoint.impl.core.worker_store import WorkerStore
-from rallypoint.model.core.waiting import LastCall, WaitForOthers, wait_for_others
+from rallypoint.model.core import waiting
+from rallypoint.model.core.waiting import LastCall, LastCallTimer, WaitForOthers
 from rallypoint.model.errors import Unavailable
 
 logger = logging.getLogger(__name__)
@@ -84,44 +84,33 @@ class Machine(Protocol[_R_contra, W]):
 class Client(LeaseRenewer, Protocol):
     """Performs a protocol's requests on its store. See the protocol's ``client.py``."""
 
-    interruption: threading.Event
-    """Once it is set, a wait for other nodes ends without a reply, after a second or so."""
-
     def perform(self, request: Any, deadline: float, /) -> Any: ...
 
 
-class _LastCallTimer(NamedTuple):
-    number: int | None
-    pc: str
-    ends_at: float
-
-
 class ProtocolDriver(Generic[R, W]):
-    """Drives one node of one run. It is not thread-safe. The process's ``LeaseKeeper`` renews its leases.
+    """Drives one node of one run. The process's ``LeaseKeeper`` renews its leases.
+
+    Only the operation that has its turn in ``model/calls/machine.py`` may run it, or make it resign.
 
     Attributes:
         worker: The node as it is now. It is ``nobody`` while the node takes no part, as at first in a fork.
-        admitted: The node as it was when it last became a member. A join returns what this state knows, because a
-            second thread may see the run closed before then, and ``worker`` then forgets its rank and the address.
         agent_store: Where the store of the workers is, if this node becomes rank 0.
     """
 
     agent_store: WorkerStore | None = None
-    policy: JoinPolicy | None = None
 
     def __init__(self, client: Client, rules: R, machine: Machine[R, W], nobody: W) -> None:
-        self.worker = self.admitted = self._idle_state = nobody
+        self.worker = self._idle_state = nobody
         self.client = client
         self.rules = rules
         self.machine = machine
-        self.interruption = threading.Event()
+        self.consultation = Consultation()
         self._tickets: dict[Any, int] = {}
-        self._logged_reason = ""
         self.cut_off = ""
         """Why nothing answers at the moment."""
         self.outages = OutageMemory(rules.keep_alive_ttl)
         self._entered_state_at = time.monotonic()
-        self._last_call: _LastCallTimer | None = None
+        self._last_call: LastCallTimer | None = None
         self._last_call_s = 0.0
         self._pid = os.getpid()
 
@@ -134,17 +123,14 @@ class ProtocolDriver(Generic[R, W]):
         """Run the machine until it has ended, at most WITHDRAWAL_GRACE_S after ``deadline``.
 
         ``deadline`` in monotonic seconds, ``last_call`` in seconds. ``on_step`` sees the worker after each change.
-        Raises BrokenDocumentError if the document is none, UnusableError if etcd cannot be used, and
-        JoinInterruptedError before the next request once ``interruption`` is set.
+        Raises BrokenDocumentError if the document is none, UnusableError if etcd cannot be used, and Interrupted.
         """
         machine = self.machine
         self._entered_state_at = time.monotonic()
         self._last_call, self._last_call_s = None, last_call
         others: WaitForOthers | None = None
         while worker.pc not in machine.ENDED:
-            if self.interruption.is_set():
-                raise JoinInterruptedError
-            self._log_wait(worker)
+            interruption.check()
             now = time.monotonic()
             if now >= deadline:
                 worker = self._enter_state(machine.deadline(self.rules, worker), on_step)
@@ -159,12 +145,11 @@ class ProtocolDriver(Generic[R, W]):
                     worker = self._enter_state(machine.last_call_over(worker), on_step)
                     continue
                 until = min(until, next_look)
-            elif self._last_call is not None and worker.pc in (self._last_call.pc, "leave"):
-                self._last_call = None  # Too few nodes remain, or the round broke. The next last call is a whole one.
+            else:
+                self._last_call = waiting.pause_last_call(self._last_call, worker.pc)
             if machine.awaits_others(worker):
-                if others is None or others.version != worker.version or self.cut_off:
-                    others = WaitForOthers(worker.version, began_at=now)
-                others, ends_at = wait_for_others(others, self._patience_s(), EXPIRY_LAG_S, now)
+                others = waiting.resume_wait(others, worker.version, now, is_cut_off=bool(self.cut_off))
+                others, ends_at = waiting.wait_for_others(others, self._patience_s(), EXPIRY_LAG_S, now)
                 if now >= ends_at:
                     worker = self._enter_state(machine.others_stay(self.rules, worker), on_step)
                     continue
@@ -174,9 +159,6 @@ class ProtocolDriver(Generic[R, W]):
                 worker = self._note_no_reply(worker)
             else:
                 worker = self._enter_state(machine.step(self.rules, worker, reply), on_step)
-        self._log_wait(worker)
-        if worker.pc == machine.MEMBER:
-            self.admitted = worker
         return worker
 
     def request(self, request: Any, deadline: float) -> Any:
@@ -187,12 +169,11 @@ class ProtocolDriver(Generic[R, W]):
 
     def renew(self, lease: Any, deadline: float) -> bool:
         """Renew a lease, unless the agent is blocked. Return False if the store says that it is gone."""
-        if self.policy is not None and self.policy.watchdog.has_fired:
+        if self.consultation.watchdog.has_fired:
             return True
         with self.outages.timing_renewal(self._heartbeat_scale()):
             is_alive = self._send_renewal(lease, deadline)
-        if self.policy is not None:
-            self.policy.watchdog.check()
+        self.consultation.watchdog.check()
         return is_alive
 
     def prepare_worker_store(self, store: WorkerStore) -> None:
@@ -213,21 +194,10 @@ class ProtocolDriver(Generic[R, W]):
         worker, self.worker = self.worker, self._idle_state
         return worker
 
-    def state_since(self, before: W) -> W:
-        """Return the state by which the node judges what it has read since it was ``before``.
-
-        If another thread has completed a join meanwhile, the read may be older than that round. It then has no round.
-        """
-        worker = self.worker
-        return self._idle_state if worker.pc == self.machine.MEMBER and worker is not before else worker
-
     def notice(self, worker: W, seen: Any) -> W:
-        """Return the node after it has noticed what it has read outside a join.
-
-        Only a change is kept. To write back the same state would undo a step that another thread's join has just made.
-        """
+        """Return the node after it has noticed what a question has read. ``worker`` must be from before that read."""
         if (noticed := self.machine.notice(self.rules, worker, seen)) is not worker:
-            self.worker = noticed
+            note_closed_run(lambda: setattr(self, "worker", noticed))
         return noticed
 
     def reset_after_fork(self) -> None:
@@ -245,17 +215,12 @@ class ProtocolDriver(Generic[R, W]):
     def _next_look_in_last_call(self, worker: W) -> float | None:
         """Return until when the owner of the last call waits for the next node, or None if the last call is over."""
         ends_at, verdict = self._time_last_call(worker), self._judge_last_call(worker)
-        now = time.monotonic()
-        if verdict is LastCall.END or (verdict is not LastCall.EXTEND and now >= ends_at):
-            return None
-        next_poll = math.inf if verdict is None else now + LAST_CALL_POLL_S + self.slack
-        return next_poll if verdict is LastCall.EXTEND else min(next_poll, ends_at)
+        return waiting.next_look_in_last_call(ends_at, verdict, LAST_CALL_POLL_S + self.slack, time.monotonic())
 
     def _time_last_call(self, worker: W) -> float:
-        """Return when ``last_call_timeout`` is over. It begins with the first question about a last call."""
-        number, pc = self._identify_last_call(worker)
-        if self._last_call is None or self._last_call.number != number:
-            self._last_call = _LastCallTimer(number, pc, time.monotonic() + self._last_call_s)
+        """Return when ``last_call_timeout`` is over."""
+        begun_now = LastCallTimer(*self._identify_last_call(worker), time.monotonic() + self._last_call_s)
+        self._last_call = waiting.time_last_call(self._last_call, begun_now)
         return self._last_call.ends_at
 
     def _identify_last_call(self, worker: W) -> tuple[int | None, str]:
@@ -263,10 +228,7 @@ class ProtocolDriver(Generic[R, W]):
         return worker.version, worker.pc
 
     def _judge_last_call(self, worker: W) -> LastCall | None:
-        """Return None if only the timer counts."""
-        if self.policy is None or not (joined := self._joined_nodes(worker)):
-            return None
-        return self.policy.judge_last_call(joined)
+        return self.consultation.judge_last_call(lambda: self._joined_nodes(worker))
 
     def _joined_nodes(self, worker: W) -> frozenset[str]:
         """Return the ids of the nodes in the last call that this node owns, if it has seen them yet."""
@@ -293,13 +255,11 @@ class ProtocolDriver(Generic[R, W]):
 
         While the keeper renews its leases, a node waits in short turns, so that the watchdog sees it act.
         """
-        if self.policy is None:
-            return self._perform(worker, until)
         if self._tickets:
             until = min(until, time.monotonic() + max(WATCHED_WAIT_S, self.rules.keep_alive_ttl) + self.slack)
-        self.policy.watchdog.feed(until - time.monotonic())
+        self.consultation.watchdog.feed(until - time.monotonic())
         reply = self._perform(worker, until)
-        self.policy.watchdog.feed()
+        self.consultation.watchdog.feed()
         return reply
 
     def _perform(self, worker: W, until: float) -> Any:
@@ -334,9 +294,3 @@ class ProtocolDriver(Generic[R, W]):
         for lease in leases:
             if lease not in self._tickets:
                 self._tickets[lease] = KEEPER.hold(self, lease, age)
-
-    def _log_wait(self, worker: W) -> None:
-        """Log what the node waits for, whenever that changes."""
-        if logger.isEnabledFor(logging.INFO) and (reason := self.reason(worker)) != self._logged_reason:
-            self._logged_reason = reason
-            logger.info("node %s: %s", worker.id, reason)

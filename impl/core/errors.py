@@ -32,10 +32,6 @@ class SupersededError(Exception):
     """The round ended before its members had the address of rank 0."""
 
 
-class JoinInterruptedError(Exception):
-    """Another thread has ended this node's wait for a round."""
-
-
 class AbortCheck:
     """Tells a store that waits for a key whether nobody will write it any more. In doubt, the answer is no.
 

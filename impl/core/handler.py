@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import logging
-import os
 import sys
-import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Generic, TypeAlias, TypeVar
 
 from torch._C._distributed_c10d import Store
 from torch.distributed import DistError
@@ -23,20 +21,17 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousParameters,
 )
 
-from rallypoint.impl.core.errors import (
-    AbortCheck,
-    JoinInterruptedError,
-    NoPlaceError,
-    SupersededError,
-    departure_error,
-    outcome_proved_by,
-)
+from rallypoint.impl.core.errors import AbortCheck, NoPlaceError, SupersededError, outcome_proved_by
+from rallypoint.impl.core.interruption import interrupted_by
 from rallypoint.impl.core.leases import KEEPER
 from rallypoint.impl.core.options import DEFAULTS, Options, list_agent_options
 from rallypoint.impl.core.outage import OutageTolerance, retry_during_outage
-from rallypoint.impl.core.policy import JoinPolicy
+from rallypoint.impl.core.owner import OverdueError, Owner
+from rallypoint.impl.core.policy import Consultation, JoinPolicy
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, REQUEST_TIMEOUT_S, AnyRendezvous
+from rallypoint.model.calls.machine import Kind, Start
 from rallypoint.model.core.run import SUCCEEDED, MembershipStatus, is_left_behind, shutdown_closes
+from rallypoint.model.core.waiting import REFUSAL_S
 
 logger = logging.getLogger(__name__)
 
@@ -44,14 +39,6 @@ EXIT_BARRIER_KEY = "torchelastic/agent/terminal_state"
 EXIT_COUNT_KEY = f"{EXIT_BARRIER_KEY}/num_members"  # PyTorch's barrier counts the nodes that have reached it here.
 
 _Rendezvous_co = TypeVar("_Rendezvous_co", bound=AnyRendezvous, covariant=True)
-
-
-class _Join(NamedTuple):
-    """A call of ``next_rendezvous`` that is in progress."""
-
-    pid: int
-    thread: threading.Thread
-    ended: threading.Event
 
 
 class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
@@ -76,8 +63,6 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         self.run_id = rdzv_impl.run_id
         self.local_addr = local_addr
         self.options = options
-        self.has_joined: bool | None = None
-        """Whether the last attempt to join has succeeded. It is None before the first one."""
         self._round_store: Store | None = None
         """That of the last round, unless our agent is attached."""
         self._backend = backend
@@ -85,12 +70,17 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         self._outage = OutageTolerance(rdzv_impl.timeout, rdzv_impl.where)
         self._logged_reason = ""
         self._earlier_error = sys.exc_info()[1]
-        self._join_in_progress: _Join | None = None
-        self._has_left = self._is_shut_down = False
+        if rdzv_impl.owner.state.has_departed:  # An earlier handler has left.
+            rdzv_impl.owner = Owner()
 
     @property
     def rendezvous(self) -> _Rendezvous_co:
         return self._rdzv_impl
+
+    @property
+    def has_joined(self) -> bool | None:
+        """Whether the last attempt to join has succeeded. It is None before the first one."""
+        return self.rendezvous.owner.state.has_joined
 
     @property
     def use_agent_store(self) -> bool:
@@ -105,7 +95,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
 
     def attach_agent(self, policy: JoinPolicy) -> None:
         """Let an agent end the job and leave the run. From now on, ``leave`` and ``shutdown`` do nothing."""
-        self.rendezvous.policy = policy
+        self.rendezvous.consultation = Consultation(policy)
 
     def next_rendezvous(self, timeout: float | None = None) -> RendezvousInfo:
         """Join the next round, and agree on the address of rank 0. A member leaves its round first.
@@ -152,10 +142,14 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         Returns:
             Whether the run was closed. It is not if the job goes on without this member.
         """
-        with self._failures_recorded("set_closed"):
+
+        def close(_: Start) -> bool:
             if outcome == SUCCEEDED:
                 self._mark_success()
-            if closed := self.rendezvous.close_run(outcome):
+            return self.rendezvous.close_run(outcome)
+
+        with self._failures_recorded("set_closed"):
+            if closed := self.rendezvous.call(Kind.CLOSE, close):
                 self._record_event("set_closed", f"closed run {self.run_id!r}", NodeState.SUCCEEDED)
         return closed
 
@@ -164,8 +158,6 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
 
         During an outage of the store the answer is 0, so that healthy workers go on.
         """
-        if self._has_left:  # Another node may have its rank by now.
-            return 1
         with self._failures_recorded("num_nodes_waiting"):
             return self._outage.ask(self.membership_status, MembershipStatus(0, False, "")).waiting
 
@@ -186,9 +178,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         raises ``RendezvousClosedError``. The host of a TCPStore goes on serving it until ``shutdown`` returns.
         """
         if not self._has_agent:
-            self._has_left = True
-            if self._end_join():
-                self._release()
+            self.rendezvous.depart(Kind.LEAVE, self._release)
 
     def shutdown(self) -> bool:
         """Leave the run, and release this handler's threads and connections. Any thread may call this.
@@ -207,52 +197,47 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         """
         if self._has_agent:
             return True
-        self._is_shut_down = True
-        if not self._end_join():
-            return self._is_joining_here()
-        error = None if sys.exc_info()[1] is self._earlier_error else sys.exc_info()[1]
+        run, error = self.rendezvous, None if sys.exc_info()[1] is self._earlier_error else sys.exc_info()[1]
         try:
-            if error is None or outcome_proved_by(error):
-                self._close_without_agent(outcome_proved_by(error))
-            if self._has_left and self.rendezvous.hosts_store:
-                logger.warning("run %r: this node hosts the store, and stays until no other needs it", self.run_id)
-                self.rendezvous.host_until_unused()
+            run.call(Kind.SHUTDOWN, lambda start: self._shut_down(start, error), self._is_shutdown_overdue)
+        except OverdueError:
+            logger.warning("shutdown: run %r: %s refuses connections or does not answer", self.run_id, run.where)
+            return False
         except RendezvousError as problem:
             logger.warning("shutdown: %s", problem)
             return False
+        return True
+
+    def _shut_down(self, start: Start, error: BaseException | None) -> None:
+        run = self.rendezvous
+        try:
+            if error is None or outcome_proved_by(error):
+                self._close_without_agent(start, outcome_proved_by(error))
+            if start.has_left and run.hosts_store:
+                logger.warning("run %r: this node hosts the store, and stays until no other needs it", self.run_id)
+                run.host_until_unused()
         finally:
-            self._release()
-        return True
+            with interrupted_by(None):
+                self._release(is_final=True)
 
-    def _is_joining_here(self) -> bool:
-        """Return whether the caller is a signal handler that has interrupted ``next_rendezvous``."""
-        return (join := self._join_in_progress) is not None and join.thread is threading.current_thread()
-
-    def _end_join(self) -> bool:
-        """Interrupt a join in progress, and return whether it has ended. Otherwise it will clean up by itself."""
-        run, join = self.rendezvous, self._join_in_progress
-        if join is None or join.pid != os.getpid():
-            return True
-        run.interruption.set()
-        if self._is_joining_here():
+    def _is_shutdown_overdue(self, seconds: float) -> bool:
+        """Closing takes up to three steps: to look for the others, to mark a success, and to write."""
+        run = self.rendezvous
+        if seconds < REFUSAL_S or run.hosts_store:
             return False
-        if not join.ended.wait(REQUEST_TIMEOUT_S + run.slack):
-            logger.warning("run %r: this node is still leaving, because %s does not answer", self.run_id, run.where)
-            return False
-        run.interruption.clear()
-        return True
+        return seconds > 3 * (run.closing_timeout + run.slack) + REQUEST_TIMEOUT_S or run.is_store_refusing()
 
-    def _release(self) -> None:
+    def _release(self, *, is_final: bool = False) -> None:
         run = self.rendezvous
         run.leave()
         KEEPER.wait_for_end(LEAVE_TIMEOUT_S)
-        if self._is_shut_down:
+        if is_final:
             run.close()
         run.disconnect()
 
     @property
     def _has_agent(self) -> bool:
-        return self.rendezvous.policy is not None
+        return self.rendezvous.has_agent
 
     def _mark_success(self) -> None:
         """Create the key of PyTorch's exit barrier, as a sign that the job has succeeded.
@@ -270,9 +255,8 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
 
         retry_during_outage(mark, run.closing_timeout, run.where)
 
-    def _close_without_agent(self, outcome: str) -> None:
-        run = self.rendezvous
-        is_member, is_new = run.is_member and not self._has_left, self.has_joined is None and not self._has_left
+    def _close_without_agent(self, start: Start, outcome: str) -> None:
+        run, is_member, is_new = self.rendezvous, start.is_member, start.is_new
         closes = shutdown_closes(
             is_member=is_member, is_new=is_new, goes_on_without_it=lambda: not outcome and self._is_left_behind()
         )
@@ -293,47 +277,25 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         return retry_during_outage(ask, run.closing_timeout, run.where)
 
     def _join(self, timeout: float | None, **worker_store: Any) -> RendezvousInfo:
-        """Join a round. If the caller gets no rank, as after Ctrl-C, the others must not count on this node.
-
-        The join is announced before it looks for a departure, and a departure before it looks for a join. So at least
-        one of them sees the other.
-        """
-        join = self._join_in_progress = _Join(os.getpid(), threading.current_thread(), threading.Event())
-        try:
-            if self._has_left or self._is_shut_down:
-                raise departure_error(self.run_id)
-            self.has_joined = False
-            self.rendezvous.prepare_worker_store(self.local_addr, **worker_store)
-            info = self._become_member(timeout)
-            if self.rendezvous.interruption.is_set():
-                raise departure_error(self.run_id)
-            return info
-        except BaseException:
-            if self.rendezvous.interruption.is_set():
-                self._release()
-            elif self.rendezvous.is_member and not (self._has_left or self._is_shut_down):
-                self.rendezvous.leave()
-            raise
-        finally:
-            self._join_in_progress = None
-            join.ended.set()
-
-    def _become_member(self, timeout: float | None) -> RendezvousInfo:
-        started = time.monotonic()
         with self._failures_recorded("next_rendezvous"):
-            self._record_event("next_rendezvous", f"joining run {self.run_id!r}")
-            version, rank, world_size = self.rendezvous.rendezvous_barrier(timeout)
-            while True:
-                store = self.rendezvous.setup_kv_store(version)
-                try:
-                    bootstrap = self.rendezvous.bootstrap(version, rank, store)
-                    break
-                except SupersededError as ended:
-                    logger.warning("run %r: joining again: %s", self.run_id, ended)
-                    self._record_event("next_rendezvous", f"joining again: {ended}", rank=rank)
-                    version, rank, world_size = self.rendezvous.join_by_deadline()
+            return self.rendezvous.join(lambda: self._become_member(timeout, worker_store))
+
+    def _become_member(self, timeout: float | None, worker_store: dict[str, Any]) -> RendezvousInfo:
+        self.rendezvous.prepare_worker_store(self.local_addr, **worker_store)
+        started = time.monotonic()
+        self._record_event("next_rendezvous", f"joining run {self.run_id!r}")
+        version, rank, world_size = self.rendezvous.rendezvous_barrier(timeout)
+        while True:
+            store = self.rendezvous.setup_kv_store(version)
+            try:
+                bootstrap = self.rendezvous.bootstrap(version, rank, store)
+                break
+            except SupersededError as ended:
+                logger.warning("run %r: joining again: %s", self.run_id, ended)
+                self._record_event("next_rendezvous", f"joining again: {ended}", rank=rank)
+                version, rank, world_size = self.rendezvous.join_by_deadline()
         self._outage.note_answer()
-        self._logged_reason, self.has_joined = "", True
+        self._logged_reason = ""
         self._round_store = None if self._has_agent else store
         address = f"{bootstrap.master_addr}:{bootstrap.master_port}"
         if (trace := self.rendezvous.trace) is not None:
@@ -344,13 +306,12 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         return RendezvousInfo(store, rank, world_size, bootstrap)
 
     def _must_abort_wait(self) -> bool:
-        assert self.rendezvous.policy is not None
-        return self.rendezvous.policy.must_abort_wait(is_stale=self._ask_as_agent().stale)
+        assert self.rendezvous.consultation.agent is not None
+        return self.rendezvous.consultation.agent.must_abort_wait(is_stale=self._ask_as_agent().stale)
 
     def _ask_as_agent(self) -> MembershipStatus:
         """Return the membership status, and feed the watchdog: an agent that asks about its round is not blocked."""
-        if self.rendezvous.policy is not None:
-            self.rendezvous.policy.watchdog.feed()
+        self.rendezvous.consultation.watchdog.feed()
         return self.rendezvous.membership_status()
 
     @contextmanager
@@ -359,8 +320,6 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
             yield
         except NoPlaceError:
             raise
-        except JoinInterruptedError:
-            raise departure_error(self.run_id) from None
         except Exception as error:
             self._record_event(call, f"{type(error).__name__}: {error}", NodeState.FAILED)
             raise

@@ -12,7 +12,7 @@ from typing import TypeVar
 from torch.distributed import DistNetworkError
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
-from rallypoint.impl.core.retry import RETRY_PAUSE_S
+from rallypoint.impl.core.retry import RETRY_PAUSE_S, sleep_within
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +71,7 @@ def retry_during_outage(request: Callable[[], _T], timeout: float, where: str) -
             if not has_warned:
                 has_warned = True
                 logger.warning("waiting for %s, for %.0f s at most: %s", where, deadline - time.monotonic(), error)
-            time.sleep(RETRY_PAUSE_S)
+            sleep_within(RETRY_PAUSE_S, deadline)
 
 
 def retry_once(request: Callable[[], _T], until: float = math.inf) -> _T:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -10,6 +11,7 @@ from typing import Protocol
 
 from torch.distributed.elastic.rendezvous import RendezvousError
 
+from rallypoint.impl.core.owner import ask_caller
 from rallypoint.model.core.waiting import LastCall
 
 logger = logging.getLogger(__name__)
@@ -65,3 +67,25 @@ class JoinPolicy(Protocol):
 
     def must_abort_wait(self, *, is_stale: bool) -> bool:
         """Must this node stop waiting for a key of its round, whose status it has just read?"""
+
+
+class Consultation:
+    """Asks the agent, if there is one, during a join. The agent answers in its own thread, which waits for the join."""
+
+    def __init__(self, agent: JoinPolicy | None = None) -> None:
+        self.agent = agent
+        self.watchdog = Watchdog(math.inf, lambda _: False) if agent is None else agent.watchdog
+
+    def judge_last_call(self, list_joined: Callable[[], frozenset[str]]) -> LastCall | None:
+        """Return None if only the timer counts."""
+        if (agent := self.agent) is None or not (joined := list_joined()):
+            return None
+        return ask_caller(lambda: agent.judge_last_call(joined))
+
+    def must_give_way(self, *, was_standby: bool) -> bool:
+        """Return whether this node must withdraw. One that ``was_standby`` until now first waits for its turn."""
+        if (agent := self.agent) is None:
+            return False
+        if was_standby:
+            ask_caller(agent.wait_for_turn)
+        return ask_caller(agent.must_give_way)

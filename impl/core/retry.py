@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
+from rallypoint.impl.core.interruption import sleep
 from rallypoint.model.errors import Unavailable
 
 logger = logging.getLogger(__name__)
@@ -23,7 +24,7 @@ class OutOfTimeError(Exception):
 
 def sleep_within(seconds: float, deadline: float) -> None:
     """Sleep for so many seconds, but not beyond the deadline."""
-    time.sleep(max(0.0, min(seconds, deadline - time.monotonic())))
+    sleep(max(0.0, min(seconds, deadline - time.monotonic())))
 
 
 def retry_while_unavailable(ask: Callable[[], _T], deadline: float) -> _T:

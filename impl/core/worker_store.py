@@ -13,6 +13,7 @@ from torch.distributed import DistError, TCPStore  # type: ignore[attr-defined]
 
 from rallypoint.impl.core.addresses import own_address
 from rallypoint.impl.core.options import ANY_PORT
+from rallypoint.impl.core.servers import start_server
 from rallypoint.model.errors import UnusableError
 
 
@@ -68,7 +69,7 @@ class WorkerStore:
         with socket.create_server(("", port)) as probe:  # TCPStore logs a stack trace for a port that is taken.
             if not self._serves:
                 return int(probe.getsockname()[1])
-        self._server = TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
+        self._server = start_server(port)
         return int(self._server.port)
 
     def close(self) -> None:

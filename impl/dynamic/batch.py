@@ -59,7 +59,7 @@ class Batcher:
         names, count = f"{self._prefix}/{stage}/names", f"{self._prefix}/{stage}/count"
         with unavailable_on_error():
             worker = machine.step(self._rules, worker, self._client.recent_view())
-            while self._is_pending(worker, stage) and time.monotonic() < deadline and not self._is_interrupted():
+            while self._is_pending(worker, stage) and time.monotonic() < deadline:
                 if (entry := self._enlist(worker, names, count)).is_writer:
                     self._collect(worker, count, deadline)
                     # The last writer takes this node's line off the list for a moment, while it clears its own batch.
@@ -88,9 +88,6 @@ class Batcher:
         entry.count = self._store.append_and_count(names, entry.line, count)
         entry.is_writer = entry.count == 1
         return entry
-
-    def _is_interrupted(self) -> bool:
-        return self._client.interruption.is_set()
 
     def _patience(self) -> float:
         return batch.longest_quiet(self._rules) + random.uniform(1, 2) * self._rules.keep_alive_ttl / 3
@@ -144,7 +141,7 @@ class Batcher:
                 worker = machine.step(self._rules, worker, view)
             if self._is_pending(worker, stage):  # The view lags behind while the client pauses between its reads.
                 worker = machine.step(self._rules, worker, self._client.current_view())
-            if not self._is_pending(worker, stage) or until == deadline or self._is_interrupted():
+            if not self._is_pending(worker, stage) or until == deadline:
                 return worker
             before, entry.count, now = entry.count, self._count(count), time.monotonic()
             if batch.is_overdue(self._rules, now - entry.listed_at, has_changed=entry.count != before):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import time
 from base64 import b64decode, b64encode
@@ -32,6 +33,7 @@ class TcpStoreBackend:
     def __init__(
         self, host: str, port: int, run_id: str, timeout: float, *, is_host: bool | None, is_master: bool = False
     ) -> None:
+        self._pid = os.getpid()
         self._is_host = is_host
         self._is_master = is_master
         self._offer: tuple[TCPStore, str] | None = None
@@ -44,7 +46,7 @@ class TcpStoreBackend:
         self.rounds = TcpStore(host, self.connection.port, timedelta(seconds=timeout))
 
     def serves(self) -> bool:
-        return self._server is not None
+        return self._server is not None and self._pid == os.getpid()
 
     def slack(self) -> float:
         return max(self.connection.latency.slack(), self.rounds.latency.slack())

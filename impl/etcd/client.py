@@ -38,9 +38,6 @@ class EtcdV2:
     def __init__(self, http: EtcdHttp, root: str, *, observer: Observer | None = None) -> None:
         self.http = http
         self.root = joined_key(root).rstrip("/")
-        self.interruption = threading.Event()
-        self.max_watch_s = math.inf
-        """A watch must end before ``interruption`` is noticed."""
         self._observer = observer
         self._local = threading.local()
         self._facts: tuple[tuple[str, str | None, int], ...] = ()
@@ -137,12 +134,12 @@ class EtcdV2:
         their keys, too.
         """
         since, patience, slowest = self._known_index(request), FIRST, PATIENCE
-        while time.monotonic() < deadline and not self.interruption.is_set():
+        while time.monotonic() < deadline:
             try:
                 if self._silence_s > (0 if self.http.watches.must_poll() else MAX_SILENCE_S):
                     since = None
                 if since is not None and request.crowd is None and request.until is None:
-                    end = min(deadline, time.monotonic() + (patience if request.alive else self._watch_s()))
+                    end = min(deadline, time.monotonic() + (patience if request.alive else self.http.attempt_timeout))
                     event = self._await_event(self._absolute_key(request.key), since + 1, end, recursive=False)
                     if (change := self._watch_next_value(request, event)) is not None:
                         return change
@@ -162,9 +159,6 @@ class EtcdV2:
                 if time.monotonic() < deadline:
                     raise
         return None
-
-    def _watch_s(self) -> float:
-        return min(self.http.attempt_timeout, self.max_watch_s + self.http.slack)
 
     def _await_event(self, key: str, index: int, deadline: float, *, recursive: bool) -> Answer | Refusal | None:
         began, event = time.monotonic(), None
@@ -268,7 +262,7 @@ class EtcdV2:
         come = None if request.crowd is None else self._absolute_key(request.crowd.prefix)
         place = commonpath([name.rpartition("/")[0] for name in (*wanted, come) if name is not None])
         now = time.monotonic()
-        slice_end = min(deadline, now + min(self._watch_s(), max(FIRST, (deadline - now) / 2)))
+        slice_end = min(deadline, now + min(self.http.attempt_timeout, max(FIRST, (deadline - now) / 2)))
         while time.monotonic() < slice_end:
             event = self._await_event(place, index, slice_end, recursive=True)
             if event is None:

@@ -62,7 +62,6 @@ class EtcdV3:
     def __init__(self, http: Etcd3Http) -> None:
         self.http = http
         self.granted = 0
-        self.interruption = threading.Event()
         self._local = threading.local()
         self._reset()
 
@@ -152,7 +151,7 @@ class EtcdV3:
                 view = mirror.view(request.prefix)
                 if view != request.seen:
                     return self._note_revision(model.Done(view=view), mirror.revision)
-                if time.monotonic() >= min(until, mirror.sure_until) or self.interruption.is_set():
+                if time.monotonic() >= min(until, mirror.sure_until):
                     return None
                 if not mirror.apply_events(min(until, mirror.sure_until)):
                     self._mirror = None

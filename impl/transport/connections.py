@@ -20,6 +20,7 @@ from typing import NamedTuple, TypeAlias
 from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrade, HttpResponseParser
 
 from rallypoint.impl.core.addresses import connect_in_order
+from rallypoint.impl.core.interruption import wait_on
 from rallypoint.impl.transport.credentials import Certificates
 
 MAX_IDLE_CONNECTIONS = 32  # So many are kept for the next requests, and used by a store's call for many keys.
@@ -362,7 +363,7 @@ class _ReplyReader:
 
     def _receive(self) -> None:
         self._line.settimeout(_seconds_left(self._deadline))
-        if piece := self._line.recv(RECEIVE_BYTES):
+        if piece := wait_on(self._line, lambda: self._line.recv(RECEIVE_BYTES)):
             self._received += len(piece)
             if self._received > MAX_REPLY_BYTES:
                 raise ConnectionError(f"the reply is longer than the limit of {MAX_REPLY_BYTES} bytes")
@@ -386,7 +387,7 @@ def _readable(line: socket.socket, seconds: float) -> bool:
     """Is there something to read, or an end, within this time?"""
     poll = select.poll()
     poll.register(line, select.POLLIN)
-    return bool(poll.poll(1000 * seconds))
+    return bool(wait_on(line, lambda: poll.poll(1000 * seconds)) if seconds else poll.poll(0))
 
 
 def _ask(line: socket.socket, request: bytes, deadline: float, alarm: Alarm | None = None) -> _ReplyReader:

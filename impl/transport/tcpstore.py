@@ -25,6 +25,8 @@ from torch.distributed import DistError, DistNetworkError, DistStoreError, TCPSt
 from torch.distributed.distributed_c10d import Store
 
 from rallypoint.impl.core.addresses import connect
+from rallypoint.impl.core.interruption import wait_on
+from rallypoint.impl.core.servers import start_server
 from rallypoint.impl.transport.latency import Latency
 from rallypoint.model.errors import UnusableError
 
@@ -139,7 +141,7 @@ class _Connection:
             return True
         poller = select.poll()
         poller.register(descriptor, select.POLLIN)
-        return bool(poller.poll(1000 * timeout))
+        return bool(wait_on(self._socket, lambda: poller.poll(1000 * timeout)) if timeout else poller.poll(0))
 
     def catch_up(self) -> None:
         """Read the replies that are still owed, so that the next one belongs to the next request."""
@@ -203,7 +205,7 @@ class _Connection:
 
     def _receive_some(self, limit: int) -> bytes:
         self._socket.settimeout(self._seconds_left())
-        if not (part := self._socket.recv(limit)):
+        if not (part := wait_on(self._socket, lambda: self._socket.recv(limit))):
             raise ConnectionError("the connection was closed")
         return part
 
@@ -558,7 +560,7 @@ _pinned: list[TcpStore] = []
 def serve(port: int) -> TCPStore | None:
     """Start a store that lasts as long as the returned object. Return None if the port is taken."""
     try:
-        return TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False, multi_tenant=True)
+        return start_server(port, is_shared=True)
     except DistError as error:
         if "EADDRINUSE" in str(error):
             return None

@@ -23,12 +23,21 @@ def check_bounds(low: int, high: int) -> None:
 class MembershipStatus(NamedTuple):
     """What a member learns when it asks: how many workers wait (1 at least if it is stale), and why.
 
-    ``stale``: the member's version is no longer what the run believes in, or has lost a member.
+    ``stale``: a later round has replaced the member's round, or that has lost a member.
     """
 
     waiting: int
     stale: bool
     reason: str
+
+
+STATUS_AFTER_LEAVE = MembershipStatus(waiting=1, stale=True, reason="")
+"""What a node learns after ``leave``, so that a loop which polls it stops its workers."""
+
+
+def status_without_round(waiting: int) -> MembershipStatus:
+    """Return what a node learns that has no round: it has none to lose, but others may wait behind the current one."""
+    return MembershipStatus(waiting, stale=False, reason="")
 
 
 def may_close_store(joined_in: int, found: int, *, hosts_store: bool) -> bool:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 PYTORCH_ARRIVAL_S = 2.0  # A node of PyTorch's ``etcd`` sleeps for a second while a round is opened.
 PYTORCH_ADDRESS_S = 300.0  # PyTorch's nodes wait up to this long for the address of rank 0, whose DNS may be slow.
+REFUSAL_S = 2.0  # A ``shutdown`` waits this long for a store that refuses connections.
 STORE_LINGER_S = 5.0  # The host of a store keeps it open for the nodes that have yet to see that the run is closed.
 
 
@@ -23,6 +24,41 @@ class LastCall(Enum):
     """It goes on, even after ``last_call_timeout``."""
     AS_CONFIGURED = "as configured"
     """It ends after ``last_call_timeout``."""
+
+
+class LastCallTimer(NamedTuple):
+    """The last call that a node owns."""
+
+    number: int | None
+    """It changes with each new last call."""
+    pc: str
+    """The state in which the node waits for further nodes."""
+    ends_at: float
+
+
+def time_last_call(timer: LastCallTimer | None, begun_now: LastCallTimer) -> LastCallTimer:
+    """Return the timer of a node that owns a last call. It runs from the first time that the node has owned that."""
+    return timer if timer is not None and timer.number == begun_now.number else begun_now
+
+
+def pause_last_call(timer: LastCallTimer | None, pc: str) -> LastCallTimer | None:
+    """Return the timer of a node that owns no last call in this state.
+
+    If too few nodes remain, or the round has broken, the next last call is a whole one.
+    """
+    return None if timer is not None and pc in (timer.pc, "leave") else timer
+
+
+def next_look_in_last_call(ends_at: float, verdict: LastCall | None, poll_s: float, now: float) -> float | None:
+    """Return until when the owner of a last call waits for the next node, or None if the last call is over.
+
+    Without a ``verdict`` only the timer counts. Otherwise the node asks for a new one every ``poll_s``.
+    """
+    if verdict is LastCall.END or (verdict is not LastCall.EXTEND and now >= ends_at):
+        return None
+    if verdict is None:
+        return ends_at
+    return now + poll_s if verdict is LastCall.EXTEND else min(now + poll_s, ends_at)
 
 
 class PyTorchArrival(NamedTuple):
@@ -71,6 +107,11 @@ class WaitForOthers(NamedTuple):
     version: int | None
     began_at: float
     last_look_at: float | None = None
+
+
+def resume_wait(wait: WaitForOthers | None, version: int | None, now: float, *, is_cut_off: bool) -> WaitForOthers:
+    """Return the wait of a node that awaits others in this round."""
+    return WaitForOthers(version, began_at=now) if wait is None or wait.version != version or is_cut_off else wait
 
 
 def wait_for_others(wait: WaitForOthers, ttl: float, last_look_s: float, now: float) -> tuple[WaitForOthers, float]:

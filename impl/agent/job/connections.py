@@ -15,12 +15,12 @@ from torch.distributed.elastic.rendezvous import (
 )
 
 from rallypoint.impl.agent.job.exchange import RankExchange
-from rallypoint.impl.agent.job.liveness import LivenessSocket, LivenessWatcher, await_guards, is_port_free, is_refusing
+from rallypoint.impl.agent.job.liveness import LivenessSocket, LivenessWatcher, await_guards, is_port_free
 from rallypoint.impl.agent.job.progress import progress_logged
 from rallypoint.impl.agent.job.record import JobStore
 from rallypoint.impl.agent.job.requests import read_round
 from rallypoint.impl.agent.job.standby import StandbyWatch
-from rallypoint.impl.core.addresses import connect, is_this_host
+from rallypoint.impl.core.addresses import connect, is_refusing, is_this_host
 from rallypoint.impl.core.errors import NoPlaceError
 from rallypoint.impl.core.handler import AnyHandler
 from rallypoint.impl.core.log import tell

@@ -64,15 +64,6 @@ def is_port_free(port: int) -> bool:
     return trial.port == port
 
 
-def is_refusing(host: str, port: int, timeout: float) -> bool:
-    """The kernel of a paused agent accepts the connection, and a silent machine lets it time out."""
-    try:
-        connect(host, port, timeout).close()
-    except (OSError, ValueError, OverflowError) as error:
-        return isinstance(error, ConnectionRefusedError)
-    return False
-
-
 class _GuardQuestion:
     """Asks one member's guard from a thread, which ends within these limits."""
 

@@ -15,11 +15,12 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from rallypoint.impl.core import leases
+from rallypoint.impl.core import leases, owner, retry
 from rallypoint.impl.core.identity import new_identity
 from rallypoint.impl.etcd import client as etcd_client
 from rallypoint.impl.etcd import rendezvous as etcd_run
@@ -55,19 +56,27 @@ class _Call(threading.Thread):
     identity = ""
     now = START_S
 
+    def run(self) -> None:
+        _CURRENT_CALL.set(self)
+        super().run()
+
+
+_CURRENT_CALL: ContextVar[_Call | None] = ContextVar("call", default=None)
+"""The handler's operations inherit it from their caller."""
+
 
 def _now() -> float:
-    return getattr(threading.current_thread(), "now", time.monotonic())
+    return time.monotonic() if (call := _CURRENT_CALL.get()) is None else call.now
 
 
 def _sleep(seconds: float) -> None:
     """Skip a node's pauses, because the gates alone decide the order of requests."""
-    if not isinstance(threading.current_thread(), _Call):
+    if _CURRENT_CALL.get() is None:
         time.sleep(seconds)
 
 
 def _identity(node_name: str = "") -> str:
-    return getattr(threading.current_thread(), "identity", "") or new_identity(node_name)
+    return getattr(_CURRENT_CALL.get(), "identity", "") or new_identity(node_name)
 
 
 @contextlib.contextmanager
@@ -76,8 +85,11 @@ def controlled_clocks() -> Iterator[None]:
     clocks = SimpleNamespace(**{**vars(time), "monotonic": _now, "sleep": _sleep})
     with contextlib.ExitStack() as patches:
         for name, module in list(sys.modules.items()):
-            if name.startswith(IMPL) and hasattr(module, "time") and module is not leases:  # Leases need real time.
+            if (
+                name.startswith(IMPL) and hasattr(module, "time") and module not in (leases, owner)
+            ):  # They need real time.
                 patches.enter_context(mock.patch.object(module, "time", clocks))
+        patches.enter_context(mock.patch.object(retry, "sleep", _sleep))
         patches.enter_context(mock.patch.object(etcd_run, "new_identity", _identity))
         for shortcut in ("_known_index", "_watch_next_value"):
             patches.enter_context(mock.patch.object(etcd_client.EtcdV2, shortcut, return_value=None))

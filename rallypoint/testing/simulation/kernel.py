@@ -204,6 +204,7 @@ class Task:
         self.pauses = 0
         self.signals: list[int] = []
         self.joiners = WaitQueue()
+        self.local_values: dict[object, object] = {}
         self.thread: object = self
         self.parent = PROCESSOR.task
         """The thread that has started this one, if any."""
@@ -305,6 +306,7 @@ class Task:
                 self.world.crashes.append(f"thread {self.name} of {self.process.name}: {traceback.format_exc()}")
         self.is_done = True
         del self._body
+        self.local_values.clear()
         self.process.tasks.remove(self)
         self.joiners.wake_all()
 

@@ -28,10 +28,10 @@ from rallypoint.testing.simulation import kernel, linux, network, subprocesses, 
 from rallypoint.testing.simulation.kernel import PROCESSOR, current_process, current_task
 
 PURE_MODULES = frozenset(
-    """__future__ abc argparse array ast base64 binascii bisect builtins codecs collections contextlib copy dataclasses
-    difflib enum errno fnmatch functools hashlib heapq httptools importlib inspect io ipaddress itertools json math
-    operator pathlib pickle pickletools posixpath re shlex statistics string struct textwrap traceback types typing
-    typing_extensions unicodedata urllib warnings zlib""".split()  # noqa: SIM905
+    """__future__ abc argparse array ast base64 binascii bisect builtins codecs collections contextlib contextvars copy
+    dataclasses difflib enum errno fnmatch functools hashlib heapq httptools importlib inspect io ipaddress itertools
+    json math operator pathlib pickle pickletools posixpath re shlex statistics string struct textwrap traceback types
+    typing typing_extensions unicodedata urllib warnings zlib""".split()  # noqa: SIM905
 )
 
 
@@ -205,6 +205,7 @@ def _do_nothing(*_: object, **__: object) -> None:
 STANDARD_ERROR = StandardError()
 ENVIRONMENT = Environment()
 REPLACEMENTS: dict[str, dict[str, Any]] = {
+    "_thread": {"start_new_thread": threads.start_new_thread},
     "atexit": {"register": _register_exit_handler},
     "datetime": {**_real("datetime", "timedelta timezone"), "datetime": Datetime},
     "gc": {"collect": _do_nothing},
@@ -222,6 +223,7 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
         "urandom": _seeded("randbytes"),
         "register_at_fork": _do_nothing,
     },
+    "queue": {"SimpleQueue": threads.SimpleQueue},
     "random": {
         name: _pseudorandom(name)
         for name in ("random", "uniform", "randrange", "randint", "choice", "shuffle", "getrandbits", "randbytes")

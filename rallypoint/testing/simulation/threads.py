@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from queue import Empty
 from typing import Any
 
 from rallypoint.testing.simulation.kernel import PROCESSOR, Task, WaitQueue, current_task
@@ -111,6 +113,29 @@ class Event:
         return self._waiters.wait_until(self.is_set, timeout)
 
 
+class SimpleQueue:
+    def __init__(self) -> None:
+        self._items: deque[object] = deque()
+        self._waiters = WaitQueue()
+
+    def put(self, item: object) -> None:
+        self._items.append(item)
+        self._waiters.wake_all()
+
+    def get(self, timeout: float | None = None) -> object:
+        self._waiters.wait_until(self._items.__len__, timeout)
+        return self.get_nowait()
+
+    def get_nowait(self) -> object:
+        if not self._items:
+            raise Empty
+        return self._items.popleft()
+
+
+def start_new_thread(function: Callable[..., object], args: Iterable[object]) -> None:
+    Thread(target=function, args=args, daemon=True).start()
+
+
 class Thread:
     def __init__(
         self,
@@ -155,17 +180,14 @@ class Timer(Thread):
 class Local:
     """Has other attributes in each thread."""
 
-    def __init__(self) -> None:
-        vars(self)["_values"] = {}
-
     def __getattr__(self, name: str) -> Any:
         try:
-            return self._values[PROCESSOR.task or current_task(), name]
+            return (PROCESSOR.task or current_task()).local_values[self, name]
         except KeyError:
             raise AttributeError(name) from None
 
     def __setattr__(self, name: str, value: object) -> None:
-        self._values[current_task(), name] = value
+        current_task().local_values[self, name] = value
 
     def __delattr__(self, name: str) -> None:
-        del self._values[current_task(), name]
+        del current_task().local_values[self, name]
