@@ -277,8 +277,12 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         return retry_during_outage(ask, run.closing_timeout, run.where)
 
     def _join(self, timeout: float | None, **worker_store: Any) -> RendezvousInfo:
-        with self._failures_recorded("next_rendezvous"):
+        """No line may run after a success, because Ctrl-C there would leave a member whose rank nobody has."""
+        try:
             return self.rendezvous.join(lambda: self._become_member(timeout, worker_store))
+        except Exception:
+            with self._failures_recorded("next_rendezvous"):
+                raise
 
     def _become_member(self, timeout: float | None, worker_store: dict[str, Any]) -> RendezvousInfo:
         self.rendezvous.prepare_worker_store(self.local_addr, **worker_store)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import threading
+from contextvars import ContextVar
 from time import monotonic
 from types import SimpleNamespace
 from typing import Any
@@ -12,16 +12,19 @@ from rallypoint.impl.core.leases import KEEPER
 MOMENT_S = 0.2
 
 
-class Clock(threading.local):
-    """A monotonic clock that each thread can put forward for itself alone."""
+class Clock:
+    """A monotonic clock that the test's thread can put forward for itself and for the operations of its calls."""
 
-    ahead = 0.0
+    def __init__(self) -> None:
+        self._ahead: ContextVar[list[float]] = ContextVar("ahead")
+        self._ahead.set([0.0])
 
     def monotonic(self) -> float:
-        return monotonic() + self.ahead
+        return monotonic() + self._ahead.get([0.0])[0]
 
     def skip(self, seconds: float) -> None:
-        self.ahead += max(0.0, seconds)
+        self._ahead.set(ahead := self._ahead.get([0.0]))
+        ahead[0] += max(0.0, seconds)
 
     def approach(self, deadline: float) -> None:
         """Leave only a moment until the deadline."""

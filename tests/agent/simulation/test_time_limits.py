@@ -7,6 +7,7 @@ import pytest
 from scripted_jobs import C10D, ETCD, ETCD3, ETCD_V2, heartbeat_timeout, punctual_cluster
 from torch.distributed import DistNetworkError, DistStoreError
 from torch.distributed.elastic.rendezvous import (
+    RendezvousClosedError,
     RendezvousConnectionError,
     RendezvousParameters,
     RendezvousStateError,
@@ -304,6 +305,36 @@ def test_a_call_of_the_handler_takes_its_timeout_if_etcd_hangs(simulated, second
             call(handler)
         with script.takes(0, at_most_s=7 + TOLERANCE_S):
             handler.shutdown()
+
+
+@pytest.mark.parametrize("backend", [ETCD, ETCD3, ETCD_V2])
+@pytest.mark.parametrize("is_member", [True, False], ids=["member", "new"])
+def test_shutdown_takes_five_seconds_at_most_if_etcd_refuses_connections(simulated, is_member):
+    @simulated
+    def _(script):
+        handler = script.handler(1, 1)
+        if is_member:
+            script.meet(handler)
+        script.cluster.inject(Fault(FaultKind.STORE_RESTART, seconds=NEVER_S))
+        with script.takes(0, at_most_s=5):
+            assert not handler.shutdown()
+
+
+@every_backend
+def test_leave_ends_the_wait_of_another_thread_at_once(simulated):
+    @simulated
+    def _(script):
+        handler = script.handler(2, 2)
+
+        def join():
+            with pytest.raises(RendezvousClosedError):
+                handler.next_rendezvous()
+
+        (thread := script.module("threading").Thread(target=join)).start()
+        script.sleep(10.1)
+        with script.takes(0):
+            handler.leave()
+            thread.join()
 
 
 @pytest.mark.parametrize("timeout", [3, timedelta(seconds=3)], ids=["number", "timedelta"])

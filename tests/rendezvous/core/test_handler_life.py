@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import gc
+import itertools
 import os
 import signal
+import sys
 import threading
 import uuid
 from collections.abc import Callable, Iterator
@@ -13,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch.distributed as dist
@@ -25,6 +29,7 @@ from rallypoint.impl.dynamic_rendezvous import create_c10d_handler, create_etcd_
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer, find_free_port
 from rallypoint.model.verdicts import HOLDS
+from rallypoint.testing.processes.child import call_in_fork
 from rallypoint.testing.traces.files import read_runs
 from rallypoint.testing.traces.replay import RejectedError, replay
 from rallypoint.testing.traces.validation import judge_runs
@@ -119,7 +124,7 @@ def test_a_newcomer_that_is_shut_down_while_it_looks_up_its_address_leaves_the_r
 
     def look_up(*_: str) -> str:
         is_looking.set()
-        wait_until(lambda: newcomer.rendezvous.interruption.is_set() or member.is_closed(), 30)
+        wait_until(lambda: newcomer.rendezvous.owner.state.is_shut_down, 30)
         return "127.0.0.1"
 
     monkeypatch.setattr(worker_store, "own_address", look_up)
@@ -286,35 +291,108 @@ def test_members_agree_on_the_address_if_a_second_thread_sees_the_run_closed_jus
     assert (judged.verdict, judged.rejection) == (HOLDS, None)
 
 
-@pytest.mark.parametrize("node", ["etcd", "etcd3"], indirect=True)
-def test_a_second_thread_that_asks_does_not_undo_the_last_step_of_a_join(
+def interrupt_at_line(number: int, call: Callable[[], object], signal_handler: Callable[[], object]) -> bool:
+    """Make the call, and run ``signal_handler`` before so many of its lines. Return False if it has fewer."""
+    lines = itertools.count()
+
+    def trace(frame: Any, event: str, _: object) -> Any:
+        if event == "line" and next(lines) == number:
+            signal_handler()
+        return trace
+
+    earlier = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        call()
+    finally:
+        sys.settrace(earlier)
+    return next(lines) > number
+
+
+def press_ctrl_c() -> None:
+    raise KeyboardInterrupt
+
+
+def test_ctrl_c_at_any_line_of_a_join_leaves_no_member_and_the_node_can_join_again(node: Node) -> None:
+    handler = node(1, 1)
+    for line in itertools.count():
+        try:
+            assert not interrupt_at_line(line, handler.next_rendezvous, press_ctrl_c)
+            break
+        except KeyboardInterrupt:
+            assert not handler.rendezvous.living_nodes(), line
+    assert line > 10
+    assert handler.num_nodes_waiting() == 0
+
+
+def test_ctrl_c_at_any_line_of_a_question_leaves_the_member_in_its_round(node: Node) -> None:
+    handler = node(1, 1)
+    handler.next_rendezvous()
+    for line in itertools.count():
+        with contextlib.suppress(KeyboardInterrupt):
+            if not interrupt_at_line(line, handler.num_nodes_waiting, press_ctrl_c):
+                break
+        assert (handler.num_nodes_waiting(), handler.rendezvous.is_member) == (0, True), line
+
+
+@only_c10d
+@pytest.mark.parametrize("interrupted", ["next_rendezvous", "num_nodes_waiting", "leave"])
+def test_a_signal_handler_can_leave_at_any_line_of_a_call(node: Node, interrupted: str) -> None:
+    observer = node(1, 1)
+    for line in itertools.count():
+        handler = node(1, 1)
+        handler.next_rendezvous()
+        with contextlib.suppress(RendezvousClosedError):
+            if not interrupt_at_line(line, getattr(handler, interrupted), handler.leave):
+                break
+        assert (handler.num_nodes_waiting(), observer.rendezvous.living_nodes()) == (1, set()), line
+    assert not observer.is_closed()
+
+
+def test_a_question_that_a_join_overtakes_is_not_answered_about_the_old_round(
     node: Node, pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    first, second, outsider = (node(2, 2) for _ in range(3))
-    driver, has_noticed, has_joined = second.rendezvous._driver, threading.Event(), threading.Event()
-    enter_state, notice, questions = driver._enter_state, driver.machine.notice, []
+    handler, is_asking, has_joined = node(1, 1), threading.Event(), threading.Event()
+    handler.next_rendezvous()
+    read_status = handler.rendezvous._read_status
 
-    def notice_slowly(*arguments: Any) -> Any:
-        noticed = notice(*arguments)
-        has_noticed.set()
+    def read_late(worker: Any) -> Any:
+        is_asking.set()
         assert has_joined.wait(30)
-        return noticed
+        return read_status(worker)
 
-    def ask_before_last_step(worker: Any, on_step: Any) -> Any:
-        if worker.pc == driver.machine.MEMBER:
-            first_join.result(30)
-            outsider.set_closed()
-            monkeypatch.setattr(driver.machine, "notice", notice_slowly)
-            questions.append(pool.submit(second.is_closed))
-            assert has_noticed.wait(30)
-        return enter_state(worker, on_step)
-
-    monkeypatch.setattr(driver, "_enter_state", ask_before_last_step)
-    first_join = begin_to_wait(pool, first)
-    second.next_rendezvous()
+    monkeypatch.setattr(handler.rendezvous, "_read_status", read_late)
+    question = pool.submit(handler.num_nodes_waiting)
+    assert is_asking.wait(30)
+    handler.next_rendezvous()
     has_joined.set()
-    assert questions[0].result(30)
-    assert second.rendezvous.is_member
+    assert question.result(30) == 0
+
+
+def test_a_fork_can_make_any_call_during_a_heartbeat_and_its_parent_stays(node: Node) -> None:
+    handler = node(1, 1)
+    store = handler.next_rendezvous().store
+
+    def use_and_drop_handler() -> tuple[bool, int, bool]:
+        answers = handler.is_closed(), handler.num_nodes_waiting(), handler.shutdown()
+        gc.collect()
+        return answers
+
+    with getattr(handler.rendezvous._driver.client, "_lock", contextlib.nullcontext()):
+        assert call_in_fork(use_and_drop_handler) == (False, 0, True)
+    assert (handler.is_closed(), handler.num_nodes_waiting(), store.add("count", 1)) == (False, 0, 1)
+    assert handler.rendezvous.living_nodes() == {handler.rendezvous.node_id}
+
+
+def test_a_handler_can_be_shut_down_where_no_thread_can_start(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python 3.12 starts none in a function of ``atexit``."""
+    observer, handler = node(1, 1), node(1, 1)
+    handler.next_rendezvous()
+    with monkeypatch.context() as patch:
+        patch.setattr(_thread, "start_new_thread", mock.Mock(side_effect=RuntimeError))
+        patch.setattr(threading.Thread, "start", mock.Mock(side_effect=RuntimeError))
+        assert handler.shutdown()
+    assert observer.is_closed()
 
 
 @pytest.mark.parametrize("node", ["etcd"], indirect=True)
