@@ -21,6 +21,7 @@ from unittest import mock
 import pytest
 import torch.distributed as dist
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousParameters, RendezvousTimeoutError
+from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
 from rallypoint.defects.stage import wait_until
 from rallypoint.impl.core import worker_store
@@ -210,6 +211,24 @@ def test_a_handler_that_has_ended_holds_no_thread_socket_or_lease(
     # On c10d, the observer's server has the other end of each connection, and closes that a moment later.
     assert wait_until(lambda: resources() <= before, 10 * observer.rendezvous.hosts_store), resources() - before
     assert not observer.rendezvous.living_nodes()
+
+
+@pytest.mark.parametrize("backend", FACTORIES)
+def test_a_launch_that_has_ended_holds_no_thread_or_socket(etcd_server: EtcdServer, backend: str) -> None:
+    def launch() -> None:
+        endpoint = "127.0.0.1:0" if backend == "c10d" else etcd_server.get_endpoint()
+        place = {"run_id": uuid.uuid4().hex, "rdzv_backend": f"rallypoint-{backend}", "rdzv_endpoint": endpoint}
+        elastic_launch(LaunchConfig(1, 1, 1, local_addr="127.0.0.1", **place), "true")()
+
+    def list_leftovers() -> list[str]:
+        gc.disable()
+        launch()  # What a process sets up only once may stay.
+        before = resources()
+        launch()
+        wait_until(lambda: resources() <= before, 10)
+        return list(map(str, resources() - before))
+
+    assert call_in_fork(list_leftovers) == []
 
 
 def test_a_process_group_can_clone_the_store_of_an_earlier_round(node: Node) -> None:
