@@ -31,7 +31,7 @@ from torch.distributed.distributed_c10d import Store
 from rallypoint.impl.core.errors import AbortCheck
 from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.store.retries import HistoryLostError
-from rallypoint.impl.store.running import Slot, UnreadableError
+from rallypoint.impl.store.running import Deadline, Slot, UnreadableError
 from rallypoint.impl.store.v2 import KeyValue
 from rallypoint.impl.store.v3 import KeyValue3
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     import etcd
 
 Text: TypeAlias = str | bytes | bytearray
+_Reader: TypeAlias = Callable[[list[bytes], Deadline], list[Slot]]
 
 ABORT_CHECK_INTERVAL_S = 1.0  # seconds between two questions whether a wait is in vain
 MIN_REQUEST_TIMEOUT_S = 0.5  # seconds that a request may take even if the store's timeout is shorter
@@ -90,7 +91,8 @@ class EtcdStore(Store):
     Keys and values are str, bytes or bytearray. Each call takes effect once, between its start and its return, even if
     a message is lost or late. A call for several keys is one call for each of them. ``check`` and ``wait`` do not see
     queues, and a ``PrefixStore`` forwards neither the queues nor ``list_keys``. On the v2 API, ``check`` and ``wait``
-    also read the values of their keys, because that API has no other way.
+    also read the values of their keys, because that API has no other way. A read of several keys lists the whole store
+    there, unless an earlier listing has shown that reading each key is faster.
 
     A write is repeated until no other client comes between it and its read, so faster clients can make it time out. On
     the v2 API, that also holds for a ``set`` among other kinds of writes, or among sets of decimal numbers.
@@ -195,15 +197,16 @@ class EtcdStore(Store):
         """Return whether all keys exist, without waiting for them."""
         wanted = _as_key_list(keys)
         with self._translated_errors("check", *wanted):
-            deadline, size = self._deadline(), self._kv.keys_per_round_trip
+            deadline, size = self._deadline(), self._kv.keys_per_round_trip(len(wanted))
             batches = (wanted[start : start + size] for start in range(0, len(wanted), size))
-            return all(it.value is not None for batch in batches for it in self._read_in_order(batch, lambda: deadline))
+            reads = (self._read_in_order(self._kv.check_many, batch, lambda: deadline) for batch in batches)
+            return all(slot.value is not None for slots in reads for slot in slots)
 
     def read_many(self, keys: Iterable[Text]) -> list[bytes | None]:
         """Return the current values of the keys, with None for each absent one."""
         wanted = _as_key_list(keys)
         with self._translated_errors("read", *wanted):
-            return [slot.value for slot in self._read_in_order(wanted, self._deadline)]
+            return [slot.value for slot in self._read_in_order(self._kv.read_many, wanted, self._deadline)]
 
     @pytorch_errors()
     def delete_key(self, key: Text) -> bool:
@@ -312,7 +315,9 @@ class EtcdStore(Store):
         with self._translated_errors(what, *(key for key, _ in calls)):
             self._kv.write_many(calls, self._deadline)
 
-    def _read_in_order(self, keys: list[Text], deadline: Callable[[], float], wait: _Wait | None = None) -> list[Slot]:
+    def _read_in_order(
+        self, read: _Reader, keys: list[Text], deadline: Deadline, wait: _Wait | None = None
+    ) -> list[Slot]:
         """Read the keys at the same time, and those again that are older than a read before them in the list.
 
         With a ``wait``, also wait for the absent ones. About half of the others come before the one in the middle.
@@ -320,7 +325,7 @@ class EtcdStore(Store):
         slots: dict[int, Slot] = {}
         due = list(range(len(keys)))
         while True:
-            slots.update(zip(due, self._kv.read_many([_bytes(keys[it]) for it in due], deadline), strict=True))
+            slots.update(zip(due, read([_bytes(keys[it]) for it in due], deadline), strict=True))
             if wait and (due := [position for position in due if slots[position].value is None]):
                 middle = due.pop(len(due) // 2)
                 slots[middle] = self._await(keys[middle], wait)
@@ -332,7 +337,8 @@ class EtcdStore(Store):
         with self._translated_errors(what, *wanted):
             if len(wanted) == 1:
                 return [self._await(wanted[0], wait).value or b""]
-            return [slot.value or b"" for slot in self._read_in_order(wanted, wait.deadline, wait)]
+            read = self._kv.check_many if what == "wait" else self._kv.read_many
+            return [slot.value or b"" for slot in self._read_in_order(read, wanted, wait.deadline, wait)]
 
     def _await(self, key: Text, wait: _Wait) -> Slot:
         should_abort = False

@@ -25,9 +25,6 @@ class KeySpace(ABC, Generic[_Http]):
     Raises ValueError if the prefix cannot be a directory of etcd.
     """
 
-    keys_per_round_trip: int
-    """How many keys ``read_many`` reads at the same time."""
-
     def __init__(self, http: _Http, prefix: str) -> None:
         self.http = http
         self.root = checked_key(joined_key(prefix))
@@ -37,6 +34,10 @@ class KeySpace(ABC, Generic[_Http]):
     @abstractmethod
     def names(self, key: bytes) -> tuple[str, ...]:
         """Return the possible names of a key in etcd, for the other methods."""
+
+    @abstractmethod
+    def keys_per_round_trip(self, keys: int) -> int:
+        """Return how many of so many keys ``read_many`` would read at the same time."""
 
     @abstractmethod
     def _requests(self, names: tuple[str, ...]) -> AbstractContextManager[Requests]:
@@ -64,6 +65,10 @@ class KeySpace(ABC, Generic[_Http]):
             requests = [stack.enter_context(self._requests(self.names(key))) for key in keys]
             run_calls([RunningCall(Call("check"), each, deadline) for each in requests])
         return [each.slot for each in requests]
+
+    def check_many(self, keys: Sequence[bytes], deadline: Deadline) -> list[Slot]:
+        """Read these keys for a caller that only asks whether they exist, so their values may be left empty."""
+        return self.read_many(keys, deadline)
 
     def write_many(self, calls: Sequence[tuple[bytes, Call]], deadline: Deadline) -> None:
         """Set or delete these keys in their order, each by its own ``deadline()``."""

@@ -71,9 +71,13 @@ def encode(value: bytes | None, mark: int) -> str:
     return text + f"{mark:016x}".translate(_TO_MARKS) if mark else text
 
 
-def decode(text: str) -> tuple[bytes | None, int, str]:
-    """Return the value, its mark, and the name of the record that may cancel it, or "". Raises ValueError."""
+def decode(text: str, *, needs_value: bool = True) -> tuple[bytes | None, int, str]:
+    """Return the value, its mark, and the name of the record that may cancel it, or "". Raises ValueError.
+
+    A value that is not needed is returned as the empty one.
+    """
     body = text.rstrip(MARKS)
     digits = text[len(body) :].translate(_FROM_MARKS)
     mark, record = digits[:MARK_LENGTH], f"~c~{digits[:MARK_LENGTH]}" if digits[MARK_LENGTH:] == "0" else ""
-    return None if body == TOMBSTONE and mark else b64decode(body, validate=True), int(mark or "0", 16), record
+    value = None if body == TOMBSTONE and mark else b64decode(body, validate=True) if needs_value else b""
+    return value, int(mark or "0", 16), record

@@ -60,8 +60,6 @@ class Lifetime(Protocol):
 class KeyValue3(KeySpace[Etcd3Http]):
     """A key space on etcd's v3 API. Without a ``lifetime``, its keys never expire."""
 
-    keys_per_round_trip = MAX_BATCH_KEYS
-
     def __init__(self, http: Etcd3Http, prefix: str, lifetime: Lifetime | None = None) -> None:
         super().__init__(http, prefix)
         self.lifetime = lifetime
@@ -90,6 +88,9 @@ class KeyValue3(KeySpace[Etcd3Http]):
             yield requests
         finally:
             idle.append((fence[0], requests.fence))
+
+    def keys_per_round_trip(self, keys: int) -> int:
+        return MAX_BATCH_KEYS
 
     def read_many(self, keys: Sequence[bytes], deadline: Deadline) -> list[Slot]:
         """Read exactly these keys, with one transaction for each batch.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import os
 import signal
 import subprocess
@@ -29,14 +30,23 @@ import rallypoint.impl.etcd_store
 from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore, StoreTimeoutError, cas_delay
-from rallypoint.impl.store import running
+from rallypoint.impl.store import running, v2_format
 from rallypoint.impl.store.v2 import AgentKeyValue, KeyValue
 from rallypoint.impl.store.v3 import KeyValue3
+from rallypoint.impl.transport.credentials import PasswordRefusedError
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.testing.processes.child import call_in_fork
 from rallypoint.testing.proxies.proxy import Exchange, FaultProxy, ProxyFault, is_write
+
+
+@pytest.fixture
+def large_store(monkeypatch):
+    """Let each store read its keys one by one, as it does after a listing that has found it large."""
+    monkeypatch.setattr(KeyValue, "_listing_cost", math.inf)
+
 
 # The wire
 
@@ -148,6 +158,7 @@ def test_a_call_for_many_keys_on_v3_reads_exactly_those_in_one_request(server, p
 
 
 @pytest.mark.parametrize("interrupt", [KeyboardInterrupt(), SignalException("", signal.SIGTERM)], ids=["int", "term"])
+@pytest.mark.usefixtures("large_store")
 def test_an_interrupt_ends_the_threads_of_a_call_for_many_keys(http, prefix, interrupt, monkeypatch):
     call, sent, interrupted = http.call, [], threading.Event()
 
@@ -182,6 +193,7 @@ class Owner:
 
 owner = Owner()
 owner.keys = KeyValue(EtcdHttp(Access((("127.0.0.1", int(sys.argv[1])),))), sys.argv[2])
+owner.keys._listing_cost = 100
 owner.keys.keys(time.monotonic() + 60)
 """
 
@@ -191,6 +203,7 @@ def test_many_keys_can_be_read_while_the_interpreter_exits(server, prefix):
     assert subprocess.check_output(command, text=True, timeout=60) == "3\n"
 
 
+@pytest.mark.usefixtures("large_store")
 def test_many_keys_can_be_read_if_no_thread_can_start(etcd_store, monkeypatch):
     def refuse(_):
         raise RuntimeError("can't start new thread")
@@ -201,6 +214,7 @@ def test_many_keys_can_be_read_if_no_thread_can_start(etcd_store, monkeypatch):
         assert etcd_store.multi_get(["a", "b", "c"]) == [b"1", b"2", b"3"]
 
 
+@pytest.mark.usefixtures("large_store")
 def test_a_check_ends_with_the_round_trip_that_finds_an_absent_key(proxy, prefix):
     assert not EtcdStore(etcd.Client(proxy.host, proxy.port), prefix).check(map(str, range(1000)))
     assert len(proxy.seen()) <= 32
@@ -216,6 +230,7 @@ def test_the_longest_key_works_on_a_new_connection(http, prefix):
 
 
 @pytest.mark.parametrize("order", [1, -1], ids=["ascending", "descending"])
+@pytest.mark.usefixtures("large_store")
 def test_a_wait_for_keys_that_come_one_by_one_reads_each_a_few_times(http, proxy, prefix, order, monkeypatch):
     keys, writer = [f"{number:03}" for number in range(64)], EtcdStore(http, prefix)
     store, coming = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix), iter(keys[::order])
@@ -237,14 +252,53 @@ def test_a_get_or_wait_reads_its_key_and_nothing_else(proxy: FaultProxy, prefix:
     assert [one.key for one in requests] == [f"{prefix}/{b64encode(b'key7').decode()}"] * 3
 
 
-def test_a_call_for_many_keys_reads_no_other_key(proxy, prefix, etcd_store):
-    keys = [f"key{number}" for number in range(8)]
-    etcd_store.multi_set([*keys, "large"], [*keys, "x" * 100_000])
+def test_a_call_for_many_keys_of_a_small_store_is_one_request(proxy, prefix, etcd_store):
+    keys = [f"key{number}" for number in range(40)]
+    etcd_store.multi_set([*keys, "other"], ["x" * 100_000, *keys])
     store = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix)
     store.wait(keys)
     assert store.check(keys)
-    assert store.multi_get(keys) == [key.encode() for key in keys]
-    assert {one.key for one in proxy.seen()} == {f"{prefix}/{b64encode(key.encode()).decode()}" for key in keys}
+    assert store.multi_get(keys[:3]) == [b"x" * 100_000, b"key0", b"key1"]
+    assert [one.key for one in proxy.seen()] == [prefix] * 3
+
+
+@pytest.mark.parametrize(("others", "size"), [(1, 100_000), (100, 1)], ids=["a large value", "many keys"])
+def test_a_large_store_is_listed_only_once_for_a_few_keys(others, size, proxy, prefix, etcd_store):
+    keys = ["a", "b"]
+    etcd_store.multi_set([*keys, *map(str, range(others))], keys + ["x" * size] * others)
+    store = EtcdStore(etcd.Client(proxy.host, proxy.port), prefix)
+    store.wait(keys)
+    assert store.check(keys)
+    assert store.multi_get(keys) == [b"a", b"b"]
+    assert sorted(one.key for one in proxy.seen()) == [prefix, *[f"{prefix}/YQ=="] * 2, *[f"{prefix}/Yg=="] * 2]
+
+
+@pytest.mark.parametrize(
+    "error", [EtcdUnavailable("too long", maybe_applied=True), PasswordRefusedError("", "", "")], ids=["size", "rights"]
+)
+def test_the_keys_of_a_store_that_cannot_be_listed_are_read_one_by_one(error, http, prefix, monkeypatch):
+    store, call, listings = EtcdStore(http, prefix), http.call, []
+    store.multi_set(["a", "b", "c"], ["1", "2", "3"])
+
+    def refuse_listing(method, key, *others):
+        if key == prefix:
+            listings.append(key)
+            raise error
+        return call(method, key, *others)
+
+    monkeypatch.setattr(http, "call", refuse_listing)
+    for _ in range(4):
+        assert store.multi_get(["a", "b", "c"]) == [b"1", b"2", b"3"]
+    assert len(listings) == 2
+
+
+def test_a_wait_for_many_keys_decodes_no_value(etcd_store, monkeypatch):
+    etcd_store.multi_set(["a", "b", "c"], ["1", "2", "3"])
+    etcd_store.delete_key("c")
+    monkeypatch.delattr(v2_format, "b64decode")
+    etcd_store.wait(["a", "b"])
+    assert etcd_store.check(["a", "b"])
+    assert not etcd_store.check(["a", "c"])
 
 
 @pytest.mark.covers("R26")

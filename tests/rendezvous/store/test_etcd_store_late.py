@@ -300,6 +300,7 @@ def test_two_creations_of_a_key_count_both_if_tombstones_expire_between_them(sho
 @pytest.mark.parametrize("read", ["multi_get", "read_many"])
 def test_no_read_of_several_keys_is_older_than_the_one_before_it(read, http, prefix, monkeypatch):
     store, call = EtcdStore(http, prefix), http.call
+    store._kv._listing_cost = 100  # as in a large store, whose keys are read one by one
     store.multi_set(["data", "flag"], ["old", "old"])
     outdated = [call("GET", f"{prefix}/ZGF0YQ==", {}, time.monotonic() + 20)]
     store.multi_set(["data", "flag"], ["new", "new"])
