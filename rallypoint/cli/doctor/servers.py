@@ -31,7 +31,7 @@ from rallypoint.model.errors import UnusableError
 
 PATIENCE = 5  # The timeout of one request, in seconds.
 WATCH_ATTEMPTS = 4
-RECOMMENDED_ETCD = ((3, 4, 42), (3, 5, 28), (3, 6, 9))  # Of each series, the first release without the faults below.
+RECOMMENDED_ETCD = ((3, 4, 42), (3, 5, 36), (3, 6, 9))  # Of each series, the first release without the faults below.
 OLD_ETCD = (
     f"warning: upgrade to etcd {', '.join('.'.join(map(str, one)) for one in RECOMMENDED_ETCD)} or later. Older "
     "releases can serve stale reads, and some revoke the leases of healthy nodes when the leader's disk stalls"

@@ -315,8 +315,8 @@ def test_doctor_tries_a_user_on_both_apis(tmp_path: Path) -> None:
 
 
 def test_doctor_warns_of_an_etcd_with_known_faults(etcd_server: EtcdServer) -> None:
-    assert all(map(servers.is_outdated, ["3.3.27", "3.4.41", "3.5.1", "3.5.27", "3.6.0-rc.1", "3.6.8"]))
-    assert not any(map(servers.is_outdated, ["3.4.42", "3.5.28", "3.5.30", "3.6.9", "3.6.14", "3.7.0", "4.0.0"]))
+    assert all(map(servers.is_outdated, ["3.3.27", "3.4.41", "3.5.1", "3.5.35", "3.6.0-rc.1", "3.6.8"]))
+    assert not any(map(servers.is_outdated, ["3.4.42", "3.5.36", "3.5.37", "3.6.9", "3.6.14", "3.7.0", "4.0.0"]))
     finding, _ = found_on(etcd_server)
     assert finding.verdict is Verdict.OK
-    assert ("upgrade to etcd 3.4.42, 3.5.28, 3.6.9" in finding.todo) is servers.is_outdated(find_etcd().version)
+    assert ("upgrade to etcd 3.4.42, 3.5.36, 3.6.9" in finding.todo) is servers.is_outdated(find_etcd().version)
