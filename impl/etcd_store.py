@@ -94,8 +94,9 @@ class EtcdStore(Store):
     also read the values of their keys, because that API has no other way. A read of several keys lists the whole store
     there, unless an earlier listing has shown that reading each key is faster.
 
-    A write is repeated until no other client comes between it and its read, so faster clients can make it time out. On
-    the v2 API, that also holds for a ``set`` among other kinds of writes, or among sets of decimal numbers.
+    A write is repeated until no other client comes between it and its read, so faster clients can make it time out. A
+    ``set`` cannot be starved: on the v2 API, it writes without a condition after four refusals. If that write gets no
+    reply, the call raises ``DistStoreError``, and the write may still replace a later value.
 
     All methods can raise the errors below. Each is also an instance of the class that PyTorch's store raises.
 

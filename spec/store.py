@@ -45,7 +45,7 @@ def at_most_once(config: Config, state: State) -> bool:
 
 
 def no_late_effect(config: Config, state: State) -> bool:
-    """A delayed write can take effect only while its call runs, or after that has timed out."""
+    """A delayed write can take effect only while its call runs, or after that has raised an error."""
     etcd = state.store
     may_write = {number for number, _ in etcd.abandoned}
     may_write |= {client.mark for client in _clients(state) if client.pc != IDLE}
@@ -79,14 +79,21 @@ def result_is_true(config: Config, state: State) -> bool:
 def doubt_has_cause(config: Config, state: State) -> bool:
     """A call ends in doubt only on v2, and only if etcd has forgotten an event of the key since the call's read.
 
-    Besides, the key's latest event is not the call's own.
+    Besides, the key's latest event is not the call's own. A ``set`` also can if others have used up its patience.
     """
     etcd = state.store
+
+    def is_forgotten(client: Client) -> bool:
+        has_gap = any(client.old.read_at < change.at <= etcd.forgotten for change in etcd.changes)
+        return has_gap and etcd.changes[-1].number != client.mark
+
+    def is_outrun(slot: int, client: Client) -> bool:
+        others = sum(change.at > etcd.began[slot] and change.number != client.mark for change in etcd.changes)
+        return client.call.name == "set" and others >= config.rules.patience
+
     return all(
-        not config.rules.v3
-        and any(client.old.read_at < change.at <= etcd.forgotten for change in etcd.changes)
-        and etcd.changes[-1].number != client.mark
-        for client in _clients(state)
+        not config.rules.v3 and (is_forgotten(client) or is_outrun(slot, client))
+        for slot, client in state.workers
         if client.outcome == IN_DOUBT
     )
 
@@ -118,7 +125,7 @@ def never_in_doubt(config: Config, state: State) -> bool:
 
 
 def never_late(config: Config, state: State) -> bool:
-    """No write takes effect after its call has timed out."""
+    """No write takes effect after its call has raised an error."""
     return not any(effects_of(state.store, number) for number, _ in state.store.abandoned)
 
 

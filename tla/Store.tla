@@ -6,6 +6,8 @@
 (* watch an absent one (Watch). It writes on the condition that the token is still current        *)
 (* (Write), or else starts over. On v3, set does not read first. On v2, it ends early if another  *)
 (* set has superseded it, and a deletion writes a tombstone, so that no token ever comes back.    *)
+(* A set that is refused too often writes once without a condition, so that it is not starved.    *)
+(* If that write gets no reply, the call raises an error.                                         *)
 (*                                                                                                *)
 (* After a write without a reply, the client searches for its mark (Find). On v2, it first        *)
 (* repeats the write until that is refused. The mark is then in the value or in etcd's history.   *)
@@ -36,6 +38,7 @@ CONSTANTS
     N,                  \* the number of clients. Each has a slot from 0 to N - 1
     Theirs,             \* the slots of the clients that are PyTorch's
     V3,                 \* whether the clients use etcd's v3 API
+    Patience,           \* on v2, the number of refusals after which a set writes without a condition
     Rules,              \* the names of the rules that ours follow. model/store/operation.py explains each
     Names,              \* the names of the calls that they make
     Filled              \* whether the key holds the value 1 at first
@@ -53,7 +56,7 @@ VARIABLES
     etcd,               \* the key and its history, with the fields that Init lists
     c,                  \* the state of each client, with the fields of Fresh
     flying,             \* the delayed writes: <<a number of its own, the slot and the state of its sender>>
-    abandoned,          \* the calls that have timed out while a write of theirs could still take effect
+    abandoned,          \* the calls that have raised an error while a write of theirs could still take effect
     left                \* how many calls and faults of each kind may still happen
 
 \* All variables of the module, and the slots of the clients.
@@ -93,6 +96,7 @@ Fresh ==
      new |-> None,                  \* the value to write, or None for a deletion
      token |-> 0,                   \* the condition of the write
      has_tried |-> FALSE,           \* whether the call has sent a write, or is about to
+     refusals |-> 0,                \* how often a set has had to start over
      is_unsure |-> FALSE,           \* whether an attempt of the latest write has got no reply
      outcome |-> "",                \* how the call ends, as TypeOK lists it
      result |-> None]               \* what it has returned
@@ -126,8 +130,10 @@ StartOver(x) ==
 Begun(x, call, mark) == StartOver([Fresh EXCEPT !.call = call, !.mark = mark, !.fence = x.fence])
 
 \* A request has got no reply. It is repeated, except that on v3 a search settles a write at once.
+\* On v2, a write without a condition could take effect twice, so it is not repeated either.
 Lost(x) ==
-    IF x.pc # "write" THEN x ELSE [x EXCEPT !.is_unsure = TRUE, !.pc = IF V3 /\ "find_lost_writes" \in Rules THEN "find" ELSE @]
+    LET searches == "find_lost_writes" \in Rules /\ (V3 \/ ("conditional_set" \in Rules /\ x.token = AnyToken))
+    IN  IF x.pc # "write" THEN x ELSE [x EXCEPT !.is_unsure = TRUE, !.pc = IF searches THEN "find" ELSE @]
 
 \* Has a set written this over an earlier value? The only other write without a mark is PyTorch's add, which leaves a
 \* number. The empty value is the only one here that is no number.
@@ -154,11 +160,17 @@ Decide(x, entry) ==
         ELSE IF y.new = None /\ ~IsDeletion(x.call, entry.value) THEN Ended(y, "read")
         ELSE BeginWrite(y, entry.token)
 
+\* A set writes again after a refusal. A creation keeps its condition, because that decides between the key's names.
+RepeatSet(x, entry) ==
+    LET y == Decide([x EXCEPT !.refusals = @ + 1], entry)
+    IN  IF y.refusals >= Patience /\ entry.token > 0 THEN BeginWrite(y, AnyToken) ELSE y
+
 \* The client has read this entry. If it is unsure, it looks for its write there before it searches the history.
 OnRead(x, entry) ==
     IF x.is_unsure /\ entry.mark = x.mark THEN Ended(x, "written")
     ELSE IF IsSuperseded(x, entry) THEN Ended(x, "read")
-    ELSE IF x.is_unsure THEN At(x, "find") ELSE Decide(x, entry)
+    ELSE IF x.is_unsure THEN At(x, "find")
+    ELSE IF x.call.name = "set" /\ x.has_tried THEN RepeatSet(x, entry) ELSE Decide(x, entry)
 
 \* The call's write has taken effect at this index, or never will (0), or etcd cannot tell.
 Conclude(x, index, fence) ==
@@ -231,12 +243,13 @@ Handled(e, i, x) ==
     IF x.pc = "find" THEN Searched(e, i, x) ELSE Written(e, i, x, IF i \in Theirs THEN TheirWriteOf(e, x) ELSE WriteOf(x))
 
 \* What a search returns. On v2, only the event that replaced what the call has read can be its write.
+\* Nothing tells whether a write without a condition will still take effect.
 FoundAt(i, x) ==
     LET later == {change \in Changes(etcd) : change.at > x.old.read_at /\ change.over = x.token}
         next == CHOOSE change \in later : \A other \in later : change.at <= other.at
         write == WriteOf(x)
     IN  IF V3 THEN (IF etcd.fences[i][2] = x.mark THEN etcd.fences[i][1] ELSE 0)
-        ELSE IF next.at <= etcd.forgotten THEN Forgotten
+        ELSE IF x.token = AnyToken \/ next.at <= etcd.forgotten THEN Forgotten
         ELSE IF ~write.removes /\ next.value = write.value /\ next.mark = write.mark THEN next.at ELSE 0
 
 \* A watch ends with an event, or if the history no longer has its index.
@@ -255,7 +268,16 @@ Become(i, x) == c' = [c EXCEPT ![i] = x]
 Asks(i, x) == Become(i, x) /\ UNCHANGED <<etcd, flying, abandoned, left>>
 
 \* etcd handles the write or the search of client i, and the reply reaches the client.
-Sends(i) == etcd' = Handled(etcd, i, c[i]) /\ UNCHANGED <<flying, abandoned, left>>
+Sends(i) == etcd' = Handled(etcd, i, c[i]) /\ UNCHANGED <<flying, left>>
+
+\* A call with its number, as AtomicStore has it.
+Numbered(call, number) == Meaning!Call(call.name, call.argument, call.expected, number)
+
+\* The abandoned calls after client x has raised an error, although its write can still take effect unless it has.
+Abandoning(x) == abandoned \cup IF EffectsOf(etcd, x.mark) = {} THEN {Numbered(x.call, x.mark)} ELSE {}
+
+\* Client x has got no reply to a write that nothing can revoke.
+CannotRevoke(x) == ~V3 /\ x.pc = "find" /\ x.token = AnyToken
 
 \* An idle client makes a call.
 Start(i) ==
@@ -275,10 +297,13 @@ Watch(i) == c[i].pc = "watch" /\ Wakes(c[i]) /\ Asks(i, At(c[i], "read"))
 
 \* The client writes or deletes the key.
 Write(i) ==
-    c[i].pc = "write" /\ Sends(i) /\ Become(i, OnWrite(c[i], IF etcd' = etcd THEN 0 ELSE etcd'.last, etcd'.fences[i][1]))
+    /\ c[i].pc = "write" /\ Sends(i) /\ UNCHANGED abandoned
+    /\ Become(i, OnWrite(c[i], IF etcd' = etcd THEN 0 ELSE etcd'.last, etcd'.fences[i][1]))
 
 \* The client searches for its write.
-Find(i) == c[i].pc = "find" /\ Sends(i) /\ Become(i, Conclude(c[i], FoundAt(i, c[i]), etcd'.fences[i][1]))
+Find(i) ==
+    /\ c[i].pc = "find" /\ Sends(i) /\ Become(i, Conclude(c[i], FoundAt(i, c[i]), etcd'.fences[i][1]))
+    /\ abandoned' = IF CannotRevoke(c[i]) THEN Abandoning(c[i]) ELSE abandoned
 
 \* Client i is ours, and its next request can change etcd.
 Writing(i) == i \notin Theirs /\ (c[i].pc = "write" \/ (c[i].pc = "find" /\ V3))
@@ -293,13 +318,10 @@ Delay(i) ==
     /\ Writing(i) /\ Pay("delays") /\ Become(i, Lost(c[i]))
     /\ flying' = flying \cup {<<left.delays, i, c[i]>>} /\ UNCHANGED <<etcd, abandoned>>
 
-\* A call with its number, as AtomicStore has it.
-Numbered(call, number) == Meaning!Call(call.name, call.argument, call.expected, number)
-
 \* The call times out and raises an error. Its delayed writes stay in the network.
 GiveUp(i) ==
     /\ c[i].pc # "idle" /\ i \notin Theirs /\ Pay("give_ups") /\ Become(i, Ended(c[i], "timed out"))
-    /\ abandoned' = abandoned \cup IF Writing(i) /\ EffectsOf(etcd, c[i].mark) = {} THEN {Numbered(c[i].call, c[i].mark)} ELSE {}
+    /\ abandoned' = IF Writing(i) \/ CannotRevoke(c[i]) THEN Abandoning(c[i]) ELSE abandoned
     /\ UNCHANGED <<etcd, flying>>
 
 \* A delayed write reaches etcd. Nobody waits for its reply any more.
@@ -370,7 +392,7 @@ TypeOK ==
 \* No call takes effect twice.
 AtMostOnce == \A number \in 1 .. Calls : Cardinality(EffectsOf(etcd, number)) <= 1
 
-\* A delayed write can take effect only while its call runs, or after that has timed out.
+\* A delayed write can take effect only while its call runs, or after that has raised an error.
 NoLateEffect ==
     \A late \in flying :
         \/ Handled(etcd, late[2], late[3]).key = etcd.key
@@ -390,12 +412,15 @@ ResultIsTrue ==
                 change.at > etcd.began[i] /\ (change.name = "set" \/ change.value \in {None, c[i].call.argument})
 
 \* A call ends in doubt only on v2, and only if etcd has forgotten an event of the key since the call's read.
-\* Besides, the key's latest event is not the call's own.
+\* Besides, the key's latest event is not the call's own. A set also can if others have used up its patience.
 DoubtHasCause ==
     \A i \in Slots :
         c[i].outcome = "in doubt" =>
-            /\ ~V3 /\ etcd.changes[Len(etcd.changes)].number # c[i].mark
-            /\ \E change \in Changes(etcd) : c[i].old.read_at < change.at /\ change.at <= etcd.forgotten
+            /\ ~V3
+            /\ \/ /\ etcd.changes[Len(etcd.changes)].number # c[i].mark
+                  /\ \E change \in Changes(etcd) : c[i].old.read_at < change.at /\ change.at <= etcd.forgotten
+               \/ /\ c[i].call.name = "set"
+                  /\ Cardinality({it \in Changes(etcd) : it.at > etcd.began[i] /\ it.number # c[i].mark}) >= Patience
 
 \* A call raises a timeout only if its time has run out. Without this, giving up would satisfy EventuallyReturns.
 StopHasCause ==
@@ -437,6 +462,6 @@ NeverUnreadable == \A i \in Slots : c[i].outcome # "unreadable"
 \* No call ends in doubt.
 NeverInDoubt == \A i \in Slots : c[i].outcome # "in doubt"
 
-\* No write takes effect after its call has timed out.
+\* No write takes effect after its call has raised an error.
 NeverLate == \A call \in abandoned : EffectsOf(etcd, call.number) = {}
 =============================================================================

@@ -11,6 +11,9 @@ from the next, so the condition of a creation could become true again:
 * On v2, a deletion therefore writes a *tombstone*, and the key stays in etcd until that expires.
 * On v3, each write also depends on a key of its writer, the *fence*, and puts its mark there. A search changes it, too.
 
+On v2, faster clients can make every condition false before it arrives. A ``set`` then gives up its condition, so that
+it is not starved. Nothing can revoke that write, so it is sent only once, and without a reply the call raises an error.
+
 ``start`` begins a call. A driver sends the request that ``want`` returns, and passes the answer to ``step``, until the
 client is idle again. It calls ``lost`` if a request gets no reply, and gives up by raising an error.
 ``impl/store/running.py`` is that driver. The header of ``tla/Store.tla`` lists what the model leaves out.
@@ -32,10 +35,12 @@ TOMBSTONE_TTL_S = 2 * MAX_DELAY_S  # So a tombstone outlasts each creation that 
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """The API, and one switch for each rule."""
+    """The API, the patience of a ``set``, and one switch for each rule."""
 
     v3: bool = False
     """Whether etcd's v3 API is used."""
+    patience: int = 4
+    """On v2, a ``set`` that has been refused so often writes without a condition."""
     conditional_set: bool = True
     """On v2, ``set`` replaces only the value that it has read, so that it cannot replace a later one."""
     tombstones: bool = True
@@ -111,7 +116,7 @@ class Answer(NamedTuple):
     """On v3, the index of the writer's fence after a ``Write`` or a ``Find``."""
 
 
-FORGOTTEN = -1  # etcd no longer has the events that would tell.
+FORGOTTEN = -1  # etcd's history cannot tell.
 
 # --- the client -----------------------------------------------------------------------------------------------------
 
@@ -146,6 +151,8 @@ class Client(NamedTuple):
     """The condition of the write."""
     has_tried: bool = False
     """Whether the call has sent a write, or is about to."""
+    refusals: int = 0
+    """How often a ``set`` has had to start over."""
     is_unsure: bool = False
     """Whether an attempt of the latest write has got no reply."""
     outcome: str = ""
@@ -163,11 +170,13 @@ def start(rules: Rules, call: Call, mark: int, fence: int) -> Client:
 def lost(rules: Rules, client: Client) -> Client:
     """Handle a request that got no reply. A write may have taken effect, or may still do so.
 
-    The client repeats the request, except that on v3 a search settles a write at once.
+    The client repeats the request, except that on v3 a search settles a write at once. On v2, a write without a
+    condition could take effect twice, so it is not repeated either. Its search can only end in doubt.
     """
     if client.pc != "write":
         return client
-    return client._replace(is_unsure=True, pc="find" if rules.v3 and rules.find_lost_writes else "write")
+    searches = rules.find_lost_writes and (rules.v3 or (rules.conditional_set and client.token is None))
+    return client._replace(is_unsure=True, pc="find" if searches else "write")
 
 
 def ended(client: Client, outcome: str) -> Client:
@@ -195,7 +204,7 @@ def _is_from_set(entry: Entry) -> bool:
 
 
 def _is_superseded(client: Client, entry: Entry) -> bool:
-    """Can this call, which has no result, end without another attempt? Otherwise faster clients could starve it.
+    """Can this call, which has no result, end without another attempt?
 
     It can if the key is as the call would leave it. A ``set`` also can if another one has come since its last read,
     because nobody can tell that it has not taken effect right before that one.
@@ -216,13 +225,25 @@ def decide(client: Client, entry: Entry) -> Client:
     return begin_write(client, entry.token)
 
 
+def _repeat_set(rules: Rules, client: Client, entry: Entry) -> Client:
+    """Write again after a refusal. The rival may be an ``add``, which supersedes no ``set``.
+
+    A creation keeps its condition, because that decides between the key's possible names.
+    """
+    client = decide(client._replace(refusals=client.refusals + 1), entry)
+    return begin_write(client, None) if client.refusals >= rules.patience and entry.token else client
+
+
 def _on_read(rules: Rules, client: Client, answer: Answer) -> Client:
     """A client that is unsure looks for its write in the key first, because etcd may have forgotten its history."""
     if client.is_unsure and answer.entry.mark == client.mark:
         return ended(client, WRITTEN)
     if _is_superseded(client, answer.entry):
         return ended(client, READ)
-    return client._replace(pc="find") if client.is_unsure else decide(client, answer.entry)
+    if client.is_unsure:
+        return client._replace(pc="find")
+    is_refused_set = client.call.name == "set" and client.has_tried
+    return _repeat_set(rules, client, answer.entry) if is_refused_set else decide(client, answer.entry)
 
 
 def _on_watch(rules: Rules, client: Client, answer: Answer) -> Client:

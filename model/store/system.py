@@ -101,7 +101,7 @@ class Etcd(NamedTuple):
     """For each client, etcd's index when its latest call began, if that is a ``set``."""
     flying: frozenset[Late]
     abandoned: frozenset[tuple[int, Call]]
-    """The numbered calls that have timed out while a write of theirs could still take effect."""
+    """The numbered calls that have raised an error while a write of theirs could still take effect."""
     calls: int
     """The number of the next call, which is also its mark."""
     delays: int
@@ -170,6 +170,8 @@ def _search(rules: Rules, etcd: Etcd, slot: int, find: store.Find) -> tuple[Etcd
     if rules.v3:
         closes = rules.close_fence and fence == write.fence
         return _with_fence(etcd._replace(last=etcd.last + 1), slot, 0) if closes else etcd, fence * (mark == write.mark)
+    if write.token is None:
+        return etcd, FORGOTTEN
     change = next(it for it in etcd.changes if it.at > find.since and it.over == write.token)
     is_own = not write.removes and (change.value, change.mark) == (write.value, write.mark)
     return etcd, FORGOTTEN if change.at <= etcd.forgotten else change.at * is_own
@@ -217,11 +219,20 @@ def _calls(config: Config, etcd: Etcd, slot: int, client: Client) -> Iterator[Mo
             yield Move("Start", counted, pytorch.start(call, etcd.calls), "calls")
 
 
+# TLA+: Abandoning
+def _abandon(etcd: Etcd, client: Client) -> Etcd:
+    """Note that the call raises an error, although its write can still take effect unless it has done so."""
+    is_done = effects_of(etcd, client.mark)
+    return etcd if is_done else etcd._replace(abandoned=etcd.abandoned | {(client.mark, client.call)})
+
+
 def _requests(config: Config, etcd: Etcd, slot: int, client: Client) -> Iterator[Move]:
     """Yield the ways in which the client's next request can end."""
     rules, is_theirs, request = config.rules, slot in config.theirs, store.want(config.rules, client)
     if is_theirs and isinstance(request, store.Write):
         request = _as_theirs(etcd, client, request)
+    if client.pc == "find" and not rules.v3 and client.token is None:
+        etcd = _abandon(etcd, client)
     after, answer = handle(rules, etcd, slot, client, request)
     if not isinstance(request, store.Watch) or _wakes(etcd, request):
         stepped = pytorch.step(rules, client, answer) if is_theirs else store.step(rules, client, answer)
@@ -232,8 +243,7 @@ def _requests(config: Config, etcd: Etcd, slot: int, client: Client) -> Iterator
         yield Move("LoseReply", after, store.lost(rules, client), "lost_replies", request, answer)
         delayed = etcd._replace(flying=etcd.flying | {Late(etcd.delays, slot, client)}, delays=etcd.delays - 1)
         yield Move("Delay", delayed, store.lost(rules, client), "delays", request)
-        if not effects_of(etcd, client.mark):
-            etcd = etcd._replace(abandoned=etcd.abandoned | {(client.mark, client.call)})
+        etcd = _abandon(etcd, client)
     yield Move("GiveUp", etcd, store.ended(client, TIMED_OUT), "give_ups")
 
 

@@ -189,6 +189,41 @@ def test_a_set_ends_although_a_faster_client_sets_the_key_all_the_time(rival, te
     assert len(network.seen()) <= 5
 
 
+@pytest.mark.parametrize(("rival", "method"), [("ours", "set"), ("ours", "add"), ("PyTorch's", "add")])
+def test_a_set_takes_effect_although_a_faster_client_keeps_counting(rival, method, network, server, prefix):
+    store, other = open_stores("v2", network, server, prefix)
+    client, numbers = etcd.Client("127.0.0.1", server.get_port()), itertools.count(1)
+    other = other if rival == "ours" else PyTorchStore(client, prefix)
+
+    def count(*_):
+        other.add("k", 1) if method == "add" else other.set("k", str(next(numbers)))
+
+    network._decide = count
+    store.set_timeout(timedelta(seconds=10))
+    store.set("k", "-1")
+    assert client.read(f"{prefix}/aw==").value == "LTE="
+    assert len(network.seen()) <= 10
+
+
+@pytest.mark.parametrize("fault", [ProxyFault.DROP_REQUEST, ProxyFault.DROP_REPLY], ids=["request", "reply"])
+def test_a_set_without_a_condition_neither_returns_nor_is_repeated_without_a_reply(fault, network, server, prefix):
+    store, other = open_stores("v2", network, server, prefix)
+    lost = []
+
+    def add_or_lose(exchange, _):
+        other.add("k", 1)
+        if exchange.method != "PUT" or set(exchange.form) != {"value"}:
+            return None
+        lost.append(exchange)
+        return fault
+
+    network._decide = add_or_lose
+    store.set_timeout(timedelta(seconds=10))
+    with pytest.raises(DistStoreError, match="may or may not"):
+        store.set("k", "-1")
+    assert len(lost) == 1
+
+
 def test_a_set_is_not_lost_beside_an_add_of_pytorchs_store(network, server, prefix):
     store, other = open_stores("v2", network, server, prefix)
     theirs = PyTorchStore(etcd.Client("127.0.0.1", server.get_port()), prefix)
