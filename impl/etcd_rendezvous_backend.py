@@ -235,7 +235,7 @@ class EtcdRendezvousBackend(RendezvousBackend):
         if not _holds(found, wanted.value):
             return _NOT_FOUND
         # The index of a creation is wanted also if a helper has confirmed it.
-        return found if wanted.over else replace(found, node=replace(found.node, modified=found.node.created))
+        return found if wanted.over else replace(found, node=found.node._replace(modified=found.node.created))
 
     def _find_confirmation(self, wanted: FindConfirmation, deadline: float) -> Answer | Refusal:
         """Look for a creation's confirmation. The call has succeeded in any case, so it waits little for a watch."""

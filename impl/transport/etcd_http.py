@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import quote, quote_plus
 
 from rallypoint.impl.core.retry import sleep_within
@@ -52,8 +52,7 @@ OTHER_CLUSTER = "this etcd is not the expected cluster"
 NO_V2 = "start etcd with --enable-v2 (3.5 or older), or use the backend rallypoint-etcd3"
 
 
-@dataclass(frozen=True, slots=True)
-class Node:
+class Node(NamedTuple):
     """A key as etcd reports it; ``value`` None: a directory (or deleted). ``ttl`` in seconds."""
 
     key: str
@@ -313,18 +312,22 @@ def _read_answer(reply: Reply) -> Answer | None:
         return None
 
 
-def _read_node(node: object) -> Node:
-    fields = _typed(dict, node)
-    is_dir = _typed(bool, fields.get("dir", False))
-    return Node(
-        key=_typed(str, fields.get("key", "/")),
-        value=None if is_dir or "value" not in fields else _typed(str, fields["value"]),
-        is_dir=is_dir,
-        modified=_typed(int, fields.get("modifiedIndex", 0)),
-        ttl=_typed(int, fields["ttl"]) if "ttl" in fields else None,
-        created=_typed(int, fields.get("createdIndex", 0)),
-        children=tuple(map(_read_node, _typed(list, fields.get("nodes", [])))),
-    )
+def _read_node(node: Any) -> Node:
+    """A listing has thousands of nodes, so their fields are checked in one expression."""
+    get = _typed(dict, node).get
+    key, value, is_dir, ttl = get("key", "/"), get("value"), get("dir", False), get("ttl")
+    modified, created = get("modifiedIndex", 0), get("createdIndex", 0)
+    if not (
+        isinstance(key, str)
+        and (isinstance(value, str) or is_dir or "value" not in node)
+        and isinstance(is_dir, bool)
+        and isinstance(modified, int)
+        and isinstance(created, int)
+        and (isinstance(ttl, int) or "ttl" not in node)
+    ):
+        raise TypeError("not a node of etcd")
+    children = tuple(map(_read_node, _typed(list, node["nodes"]))) if "nodes" in node else ()
+    return Node(key, None if is_dir else value, is_dir, modified, ttl, created, children)
 
 
 def _typed(kind: type[_Kind], value: object) -> _Kind:
