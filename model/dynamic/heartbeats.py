@@ -1,134 +1,85 @@
-"""Heartbeats on a TCPStore, arranged so that an idle run costs each node the same at any size.
+"""What a node concludes from the heartbeats in the shared state: who is lost, and when its own heartbeat is due.
 
-Every node writes its heartbeat into a key of its own, once per *tick*. One node, the *leader*, reads them all, and the
-others read only the leader's lease. The leader also copies the heartbeats into the shared state. That is where *legacy*
-nodes look for them, which are those of PyTorch.
+Clocks of different machines need not agree. So a node, the ``Observer``, notes by its own clock when each heartbeat has
+changed, and counts a node as lost once its heartbeat has stood still for the heartbeat timeout. Only silence that the
+observer has watched counts, because an outage keeps the others from writing, too.
 
-Safety does not depend on any of this. Two leaders, or none, only change which nodes are lost in whose view, and the
-model explores every such choice (``store.views``).
-
-This module has no keys and no clock. Times are arguments, in seconds or in ticks.
+This module has no clock. Times are arguments, in monotonic seconds. ``slack`` is how long one operation of the store
+may take, judged by its latest replies. On a TCPStore, most nodes leave all this to the leader (``leader.py``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import NamedTuple
+from collections.abc import Mapping
+from datetime import datetime
+from typing import NamedTuple, Protocol
 
-from rallypoint.model.dynamic.document import Document
+from rallypoint.model.dynamic.document import Document, is_pytorch_node
 
-TICKS_PER_TTL = 6
-TICKS_PER_COPY = 2
-LEASE_TICKS = 1.75  # A follower takes over after two reads without a renewal, which may come slightly early.
-READ_PAUSE_S_PER_NODE = 0.001
-READ_PAUSE_FACTOR = 4
+SCALING_NODES = 24  # Up to this many nodes, the times of heartbeats are as given.
 OPERATIONS_PER_TTL = 4
-LARGE_STATE_NODES = 17  # A smaller shared state fits into a packet or two.
 
 
-class LeaderLease(NamedTuple):
-    """The value of the key that says which node is the leader."""
+class Snapshot(Protocol):
+    """One value of the shared state."""
 
-    holder: str = ""
-    """The leader's name, or an empty text if there is none."""
-    renewals: int = 0
-    """Changes with every tick of the leader."""
-    digest: int = 0
-    """A checksum of the shared state as the leader knows it."""
-    silent: tuple[str, ...] = ()
-    """The nodes that the leader has found lost and has not removed. It removes none while it stays out of a round."""
+    @property
+    def document(self) -> Document: ...
 
+    @property
+    def names(self) -> frozenset[str]:
+        """The nodes that have a heartbeat."""
 
-class Heard(NamedTuple):
-    """The latest heartbeat of one node that the leader has read."""
+    @property
+    def legacy_nodes(self) -> frozenset[str]:
+        """The nodes that know of no leader, such as PyTorch's."""
 
-    value: bytes
-    """The heartbeat as its node has written it."""
-    at: float
-    """When it was written, by the leader's monotonic clock."""
+    @property
+    def heartbeats(self) -> Mapping[str, datetime]:
+        """Each node's heartbeat. This costs the parsing of a pickle, so it is asked for only when it is needed."""
 
 
-def follows_leader(node: str, document: Document, legacy: Collection[str]) -> bool:
-    """Return whether this node can leave the heartbeats in the shared state to the leader, and wait to be notified.
+class Heartbeat(NamedTuple):
+    """The latest heartbeat of one node in the shared state."""
 
-    It cannot beside a ``legacy`` node, which notifies nobody of its writes. Nor can it before the shared state lists
-    it, because the run may have no leader yet.
-    """
-    return not legacy and node in document.beating
-
-
-def should_lead(node: str, document: Document, lease: LeaderLease, unchanged_ticks: float, *, is_current: bool) -> bool:
-    """Return whether this node should renew the lease, or try to take it. A compare-and-set picks one of all who try.
-
-    The lease is free if its holder has left, or has not renewed it for ``unchanged_ticks``. A holder that the document
-    does not list has left only if the document ``is_current``. Otherwise it may have joined since.
-    """
-    has_left = is_current and lease.holder not in document.beating
-    is_free = not lease.holder or has_left or unchanged_ticks > LEASE_TICKS
-    return node in document.beating and (lease.holder == node or is_free)
+    written: datetime
+    seen_at: float
+    """When the observer has first read it."""
+    has_changed: bool = False
+    """Whether the observer has read another one before it, which shows that the node was alive."""
+    slow_timeout: float = 0.0
+    """The silence that its node is allowed, if the store has been slow since. It stays when the store recovers."""
 
 
-def is_copy_due(ticks_since_copy: float, *, follows: bool) -> bool:
-    """Return whether the leader must copy the heartbeats into the shared state. Legacy nodes need that in each tick."""
-    interval = TICKS_PER_COPY if follows else 1
-    return ticks_since_copy > interval - 0.5  # A tick may come slightly early.
+class Observer(NamedTuple):
+    """What one node has seen of the heartbeats."""
+
+    node: str
+    ttl: float
+    """The heartbeat timeout, in a small run on a fast store."""
+    pytorch_ttl: float
+    """The same for a node that runs PyTorch's handler."""
+    has_leader: bool = False
+    beats: Mapping[str, Heartbeat] = {}
+    expired: Mapping[str, datetime] = {}
+    """The nodes that are known to be dead, each with its last heartbeat."""
+    asked_at: float = 0.0
+    """When the last read of the shared state began."""
+    read_at: float = 0.0
+    """When that read was answered."""
+    in_contact_since: float = 0.0
+    """The end of the last long gap between two reads."""
+    write_duration: float = 0.0
+    """How long this node's last heartbeat took."""
 
 
-def has_missed_change(digest: int, before: LeaderLease, lease: LeaderLease) -> bool:
-    """Return whether a follower whose shared state has this digest must read it, because the leader's has changed."""
-    return lease.digest not in (digest, before.digest)
+def was_out_of_contact(gap: float, ttl: float) -> bool:
+    """Return whether so long a gap between two requests may hide an outage, in which nobody could send a heartbeat."""
+    return gap >= ttl / 2
 
 
-def is_large(nodes: int) -> bool:
-    """Return whether it is worth an effort not to read the same shared state twice."""
-    return nodes >= LARGE_STATE_NODES
-
-
-def may_lag(since_change: float, ttl: float) -> bool:
-    """Return whether the lease may still have the digest from before a change. It then tells a follower nothing.
-
-    The leader reads the change after its ``read_pause``, and renews the lease in its next tick.
-    """
-    return since_change < ttl / 3 + ttl / TICKS_PER_TTL
-
-
-def may_ask_bell(since_contact: float, ttl: float) -> bool:
-    """Return whether a follower may ask the store if anyone has rung, instead of reading the shared state again.
-
-    A legacy node that has just come does not ring, and the leader rings for it within a few ticks. It can remove only
-    a node that has been out of contact, so such a node reads.
-    """
-    return not was_out_of_contact(since_contact, ttl)
-
-
-def reported_losses(node: str, digest: int, lease: LeaderLease) -> frozenset[str]:
-    """Return the nodes that are lost for a follower whose shared state has this digest.
-
-    A report that names the follower itself is out of date, and the other nodes in it may be back, too.
-    """
-    return frozenset(lease.silent if lease.digest == digest and node not in lease.silent else ())
-
-
-def read_pause(nodes: int, read_duration: float, ttl: float) -> float:
-    """Return how many seconds a node waits after reading the shared state before it reads it again.
-
-    All nodes read the state when it changes, so they do so less often in a large run, and when the store is slow.
-    """
-    return min(ttl / 3, max(READ_PAUSE_S_PER_NODE * nodes, READ_PAUSE_FACTOR * read_duration))
-
-
-def date_heartbeat(before: Heard | None, value: bytes, age: float, now: float, earliest: float) -> Heard:
-    """Date a heartbeat that the leader has just read. One that has not changed keeps its date.
-
-    ``age`` comes from the wall clocks of two machines, which may differ. So the date is never before ``earliest``.
-    """
-    if before is not None and before.value == value:
-        return before
-    return Heard(value, at=max(earliest, now - max(0.0, age)))
-
-
-def slowdown(operation_duration: float, ttl: float) -> float:
-    """Return by what factor a node is more patient with the others, because the store answers slowly.
+def slowdown(slack: float, ttl: float) -> float:
+    """Return by what factor a node of a run with a leader is more patient, because the store answers slowly.
 
     A tick of the leader is one operation, and another may come between two ticks. If both did not fit into half a TTL,
     every tick would look like the end of an outage, and no dead node would ever be lost.
@@ -137,61 +88,106 @@ def slowdown(operation_duration: float, ttl: float) -> float:
     to 80 s. While the store's host hangs, nobody counts as lost. If every reply takes a second or more, a restart takes
     minutes. With more than three nodes or a single port, it may wait until the store is faster.
     """
-    return max(1.0, OPERATIONS_PER_TTL * operation_duration / ttl)
+    return max(1.0, OPERATIONS_PER_TTL * slack / ttl)
 
 
-def tick_pause(tick_duration: float, operation_duration: float, ttl: float) -> float:
-    """Return how many seconds the leader waits after a tick, so that a slow store leaves time for its other requests.
+def scale(observer: Observer, slack: float) -> float:
+    """Return by what factor heartbeats slow down. They all go into one value, so many nodes need longer.
 
-    Perhaps only its own link is slow, so the next heartbeat must still come well within the usual TTL.
+    On a slow store, every node gets the time for one operation within a heartbeat timeout.
     """
-    return max(0.0, min(tick_duration, operation_duration, 2 * ttl / 3 - tick_duration))
+    nodes, least = len(observer.beats), slowdown(slack, observer.ttl) if observer.has_leader else 1.0
+    return max(least, nodes / SCALING_NODES, nodes * slack / observer.ttl)
 
 
-def was_out_of_contact(gap: float, ttl: float) -> bool:
-    """Return whether so long a gap between two requests may hide an outage, in which nobody could send a heartbeat."""
-    return gap >= ttl / 2
+def timeout_of(observer: Observer, node: str, slack: float) -> float:
+    """Return after how many seconds of watched silence this node is lost."""
+    return (observer.pytorch_ttl if is_pytorch_node(node) else observer.ttl) * scale(observer, slack)
 
 
-def must_renew_now(age: float, interval: float, ttl: float, load: float) -> bool:
-    """Return whether a heartbeat in the shared state cannot wait for the next renewal, which is ``interval`` from now.
+def note_read(
+    observer: Observer, state: Snapshot, asked_at: float, now: float, slack: float, *, follows: bool = False
+) -> Observer:
+    """Take over a shared state that the store has just returned. A node that ``follows`` a leader dates no heartbeat.
 
-    Half a TTL must then be left for a short outage. ``load`` is how long one heartbeat of every node takes. If that
-    does not fit into an interval, the node sends fewer. But the others may not find the store slow, and wait one TTL.
+    After a long gap between two reads, all other nodes get a new timeout. But on a slow store every gap is long, and
+    nobody would ever be lost. So if one slow operation explains the gap, a node's silence also goes on counting. The
+    gap may still hide an outage, which must cost no more than one that is too short to be noticed.
+    """
+    known, gap = observer.beats, now - observer.read_at
+    if was_out_of_contact(gap, observer.ttl):
+        excess = gap - observer.ttl / 2
+        known = {
+            name: beat._replace(slow_timeout=max(beat.slow_timeout, timeout_of(observer, name, slack) + excess))
+            for name, beat in known.items()
+            if gap < slack or name == observer.node  # The others may have gone on watching this node's heartbeat.
+        }
+        observer = observer._replace(in_contact_since=now)
+    beats = {}
+    for name, written in () if follows else state.heartbeats.items():
+        before = known.get(name)
+        beats[name] = before if before and before.written == written else Heartbeat(written, now, before is not None)
+    expired = {name: written for name, written in observer.expired.items() if state.heartbeats.get(name) == written}
+    return observer._replace(beats=beats, expired=expired, asked_at=asked_at, read_at=now)
+
+
+def expire(observer: Observer, state: Snapshot, node: str) -> Observer:
+    """Count this node as lost, until it is removed or the state has another heartbeat of it."""
+    if node not in state.names:
+        return observer
+    return observer._replace(expired={**observer.expired, node: state.heartbeats[node]})
+
+
+def is_lost(observer: Observer, node: str, now: float, slack: float) -> bool:
+    """Return whether the heartbeat of this other node has stood still for too long."""
+    beat, timeout = observer.beats[node], timeout_of(observer, node, slack)
+    is_watched = now - observer.in_contact_since > timeout
+    return node != observer.node and now - beat.seen_at > (timeout if is_watched else max(timeout, beat.slow_timeout))
+
+
+def lost_nodes(observer: Observer, now: float, slack: float) -> set[str]:
+    """Return the nodes that are lost or have expired."""
+    recently = now - min(observer.ttl, observer.pytorch_ttl)  # This test is cheap, and agents ask often.
+    old = (name for name, beat in observer.beats.items() if beat.seen_at < recently)
+    return {*observer.expired, *(name for name in old if is_lost(observer, name, now, slack))}
+
+
+def may_name_dead_nodes(observer: Observer, wall_time: datetime, now: float, slack: float) -> bool:
+    """Return whether a heartbeat is old by this node's wall clock, and has neither changed nor timed out yet.
+
+    Then its node is dead, or the clocks are apart. So a node whose clock is ahead by more than the heartbeat timeout
+    waits for a heartbeat of each other node before it joins, and can miss a short last call.
+    """
+    return any(
+        (wall_time - beat.written).total_seconds() > observer.ttl and not is_lost(observer, name, now, slack)
+        for name, beat in observer.beats.items()
+        if not beat.has_changed and name != observer.node
+    )
+
+
+def is_heartbeat_due(observer: Observer, now: float, slack: float) -> bool:
+    """Return whether this node should write its heartbeat instead of only reading the shared state."""
+    own = observer.beats.get(observer.node)
+    return own is not None and now - own.seen_at >= observer.ttl / 3 * min(2, scale(observer, slack))
+
+
+def must_renew_now(observer: Observer, interval: float, now: float) -> bool:
+    """Return whether this node's heartbeat cannot wait for the next renewal, which is ``interval`` from now.
+
+    Half a TTL must then be left for a short outage. If one heartbeat of every node does not fit into an interval, the
+    node sends fewer. But the others may not find the store slow, and wait one TTL.
 
     This concerns ``rallypoint-etcd-v2``, where a heartbeat can also lose a race with the other nodes. So an
     interruption of somewhat less than two thirds of the TTL can be enough to lose a node there. After a heartbeat that
     has taken seconds, the node sends the next one later. Until it does, an interruption of a third of the TTL can be
     enough.
     """
-    return age + (0 if load > interval else interval) >= ttl / 2
+    if (own := observer.beats.get(observer.node)) is None:
+        return False
+    is_overloaded = len(observer.beats) * observer.write_duration > interval
+    return now - own.seen_at + (0 if is_overloaded else interval) >= observer.ttl * scale(observer, slack=0) / 2
 
 
-def earliest_unseen(now: float, in_contact_since: float, ttl: float) -> float:
-    """Return the ``earliest`` time for a heartbeat that a new leader reads for the first time.
-
-    Nodes that died together with the previous leader then cost no second TTL. But every node gets half a TTL to show
-    that it is alive, and a whole one after an outage of the store.
-    """
-    return max(in_contact_since, now - ttl / 2)
-
-
-def is_overdue(silence: float, ttl: float) -> bool:
-    """Return whether a node has been silent for so long that it may share the outage of one whose TTL ends now."""
-    return silence >= ttl - 2 * ttl / TICKS_PER_TTL
-
-
-def allowed_silence(heard: dict[str, Heard], now: float, ttl: float, last_return: float) -> float:
-    """Return how long a node may be silent. ``last_return`` is when an overdue node was last heard again.
-
-    Nodes that are cut off together fall silent, and come back, at slightly different times. If they were lost one by
-    one, the job would give up its round for the first, and only then find that too few nodes remain for another.
-    They therefore count as lost together, up to half a TTL later.
-    """
-    is_next_near = any(is_overdue(now - beat.at, ttl) and now - beat.at < ttl for beat in heard.values())
-    return 1.5 * ttl if is_next_near or now - last_return < ttl / 3 else ttl
-
-
-def silent_nodes(heard: dict[str, Heard], now: float, ttl: float) -> frozenset[str]:
-    """Return the nodes that are lost. All the heartbeats must have been read after ``now``."""
-    return frozenset(node for node, beat in heard.items() if now - beat.at >= ttl)
+def note_heartbeat_sent(observer: Observer, began: float, slack: float) -> Observer:
+    """Note how long this node's heartbeat has taken. An outage is no sign of a slow store."""
+    return observer._replace(write_duration=min(observer.read_at - began, slack))

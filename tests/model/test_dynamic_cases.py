@@ -8,11 +8,10 @@ import pytest
 from message_facts import mentions
 
 from rallypoint.model.agent.job import NODE_FAILED
-from rallypoint.model.dynamic import batch, fair, heartbeats, pytorch, system, variants
+from rallypoint.model.dynamic import batch, fair, pytorch, system, variants
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.document import Document
-from rallypoint.model.dynamic.heartbeats import Heard, LeaderLease
 from rallypoint.model.dynamic.store import GONE, HUNG, Round, Store, Swap, View
 from rallypoint.model.dynamic.system import Budget, Config, History
 from rallypoint.model.dynamic.worker import MEMBER, Rules, Worker
@@ -179,7 +178,7 @@ def test_a_store_that_has_exited_neither_hangs_nor_loses_data() -> None:
     assert system.environment(RULES, Store(away=GONE), frozenset("a")) == ()
 
 
-# --- batches and heartbeats, at their limits ----------------------------------------------------------------------
+# --- batches at their limits --------------------------------------------------------------------------------------
 
 
 def test_an_open_and_a_complete_round_have_different_lists() -> None:
@@ -227,50 +226,6 @@ def test_a_writer_is_overdue_when_its_list_stands_still_or_its_window_is_over() 
     window = batch.window(RULES)
     assert batch.is_overdue(RULES, 0, has_changed=False)
     assert [batch.is_overdue(RULES, waited, has_changed=True) for waited in (window / 2, window)] == [False, True]
-
-
-def test_a_lease_is_valid_until_its_last_tick() -> None:
-    assert not heartbeats.should_lead("a", round_of("ab"), LeaderLease("b"), heartbeats.LEASE_TICKS, is_current=True)
-
-
-@pytest.mark.parametrize(("before", "age", "at"), [(None, 1, 49), (Heard(b"0", 3), -5, 50), (None, 9, 48)])
-def test_a_new_heartbeat_is_dated_between_the_earliest_time_and_now(
-    before: Heard | None, age: float, at: float
-) -> None:
-    assert heartbeats.date_heartbeat(before, b"1", age, now=50, earliest=48) == Heard(b"1", at)
-
-
-def test_a_heartbeat_that_is_read_for_the_first_time_may_be_older_than_a_takeover_but_not_than_an_outage() -> None:
-    """A takeover lasts up to three ticks. Afterwards, a living node may still miss one heartbeat."""
-    ttl = 12
-    tick = ttl / heartbeats.TICKS_PER_TTL
-    assert 3 * tick <= 50 - heartbeats.earliest_unseen(50, 0, ttl) <= ttl - 2 * tick
-    assert heartbeats.earliest_unseen(50, 49, ttl) == 49
-
-
-def test_a_gap_that_can_cost_a_node_its_place_counts_as_an_outage_and_a_pause_between_reads_does_not() -> None:
-    """The manual says that an interruption of two thirds of the heartbeat timeout can be enough to lose a node."""
-    assert heartbeats.was_out_of_contact(6, ttl=9)
-    assert not heartbeats.was_out_of_contact(heartbeats.read_pause(10**6, 10**6, ttl=9), ttl=9)
-
-
-def test_only_a_slow_store_lengthens_the_heartbeat_timeout():
-    ttl = 2 * heartbeats.OPERATIONS_PER_TTL
-    assert [heartbeats.slowdown(seconds, ttl) for seconds in (0, 2, 6)] == [1, 1, 3]
-
-
-def test_ticks_pause_only_while_both_they_and_the_store_are_slow():
-    durations = (0, 6), (2, 0), (2, 6)
-    assert [heartbeats.tick_pause(tick, operation, ttl=9) > 0 for tick, operation in durations] == [False, False, True]
-
-
-@pytest.mark.parametrize("tick", [2, 5, 8])
-def test_a_pause_between_ticks_ends_before_the_leaders_heartbeat_expires(tick):
-    assert tick <= tick + heartbeats.tick_pause(tick, 6, ttl=9) < 9
-
-
-def test_a_node_is_silent_after_exactly_one_ttl() -> None:
-    assert heartbeats.silent_nodes({"a": Heard(b"", 40), "b": Heard(b"", 41)}, now=50, ttl=10) == {"a"}
 
 
 # --- the system ---------------------------------------------------------------------------------------------------

@@ -121,7 +121,9 @@ NEVER_LEFT_BEHIND = "core.handler:Handler", "_is_left_behind", lambda *_: False
 NEVER_AWAY = (
     "dynamic.client:StateClient",
     "_remember_state",
-    lambda remember, client, *given: vars(client).update(_read_at=math.inf) or remember(client, *given),
+    lambda remember, client, *given: (
+        vars(client).update(_observer=client._observer._replace(read_at=math.inf)) or remember(client, *given)
+    ),
 )
 NO_SECRETS = SimpleNamespace(token_hex=lambda size: "00" * size)
 UNKEPT_STORE = "etcd3.leases:RoundLeases", "hold", lambda hold, lease: None

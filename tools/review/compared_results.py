@@ -23,6 +23,7 @@ NO_RESULTS: Mapping[str, Mapping[str, str]] = {
     "etcd3": {"watched_prefix": "It selects the keys for `upkeep`, which the model gives all keys."},
     "dynamic": {
         "heartbeats.py": "It decides when a node is found lost. TLA+ allows that at any time after its last heartbeat.",
+        "leader.py": "It decides who reads the heartbeats, and when. TLA+ allows any node to find a silent one lost.",
         "leases": "It sets the pace of the heartbeats.",
         **dict.fromkeys(
             ("batch_members", "has_stage_passed", "is_due", "is_overdue", "list_name", "longest_quiet"),

@@ -20,14 +20,12 @@ from rallypoint.impl.dynamic import wire
 from rallypoint.impl.dynamic.batch import Batcher
 from rallypoint.impl.dynamic.client import StateClient
 from rallypoint.impl.dynamic.host import TcpStoreBackend
-from rallypoint.impl.dynamic.leader import HEARTBEAT_KEYS, LeaderClient, heartbeat_key
+from rallypoint.impl.dynamic.leader import HEARTBEAT_KEYS, heartbeat_key
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE
 from rallypoint.impl.transport.tcpstore import TcpStore
-from rallypoint.model.core.codec import encode
 from rallypoint.model.dynamic import batch
 from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.document import Document
-from rallypoint.model.dynamic.heartbeats import LeaderLease
 from rallypoint.model.dynamic.store import Swap
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import PORT, isolated
@@ -47,7 +45,7 @@ def document(run):
 
 def leader_among(nodes):
     def leaders():
-        return [node for node in nodes if client_of(node)._heard]
+        return [node for node in nodes if client_of(node)._role.heard]
 
     assert wait_until(lambda: len(leaders()) == 1, LONG)
     return leaders()[0]
@@ -74,19 +72,6 @@ def test_only_the_leader_touches_the_state_of_an_idle_run():
         assert list(touches) == [client_of(leader_among(nodes))._backend]
 
 
-@pytest.mark.parametrize(("holder", "copies"), [("", 0), ("gone", 1)])
-@isolated(100)
-def test_a_new_leader_copies_the_heartbeats_at_once_unless_it_is_the_first(holder, copies):
-    with stage(C10D) as run, mock.patch.object(LeaderClient, "_copy_heartbeats") as copy:
-        client = client_of(run.make(**STEADY))
-        TcpStore("127.0.0.1", PORT).set(client._lease_key, encode(LeaderLease(holder)))
-        client._tick = LONG
-        client.perform(Swap(client.read_view().document, Document(beating=(client.node,))), math.inf)
-        client.read_view()
-        assert client._heard
-        assert copy.call_count == copies
-
-
 @isolated(100)
 def test_nodes_that_die_together_with_the_leader_are_lost_and_their_keys_are_deleted():
     with stage(C10D) as run:
@@ -109,7 +94,7 @@ def test_a_write_carries_a_heartbeat_that_is_due():
         meet(*nodes)
         client, store = client_of(nodes[0]), TcpStore("127.0.0.1", PORT)
         with client._lock:  # The keeper would send it, too.
-            before, client._tick_due = store.get(heartbeat_key(client.node)), 0.0
+            before, client._role = store.get(heartbeat_key(client.node)), client._role._replace(tick_due=0.0)
             time.sleep(0.01)
             client.perform(Swap(Document(round=9), Document()), time.monotonic() + LONG)
             assert store.get(heartbeat_key(client.node)) > before
@@ -283,7 +268,7 @@ def test_a_follower_parses_no_pickle_unless_its_writer_knows_no_summaries():
         leader = client_of(leader_among(nodes))
         (follower,) = {client_of(node) for node in nodes} - {leader}
         with leader._lock, follower._lock:  # Their keepers would read and write, too.
-            follower._tick_due, before = math.inf, leader.read_view().document
+            follower._role, before = follower._role._replace(tick_due=math.inf), leader.read_view().document
             after = leader.perform(Swap(before, before._replace(round=7)), math.inf).document
             assert follower.read_view().document == after != before
             assert follower._state._parsed is None
@@ -318,8 +303,8 @@ def test_members_whose_clocks_are_ahead_of_all_heartbeats_form_the_next_round():
     with stage(C10D) as run:
         nodes = [run.make(nodes=(2, 2), join_timeout=20, **STEADY) for _ in range(2)]
         meet(*nodes)
-        for node in nodes:
-            client_of(node)._read_at = -math.inf  # It has not seen any heartbeat change.
+        for client in map(client_of, nodes):
+            client._observer = client._observer._replace(read_at=-math.inf)  # It has not seen any heartbeat change.
         with mock.patch("rallypoint.impl.dynamic.client.datetime", Ahead):
             assert sorted(info.rank for info in meet(*nodes)) == [0, 1]
 
@@ -391,9 +376,9 @@ def test_a_follower_repeats_a_refused_write_without_a_request_in_between():
 
         def lose_first_race(state):
             if not ticks:
-                before, follower._tick_due = run.state().get_state(), 0.0
+                before, follower._role = run.state().get_state(), follower._role._replace(tick_due=0.0)
                 assert wait_until(lambda: leader.num_nodes_waiting() or run.state().get_state() != before, LONG)
-            ticks.append(follower._ticked_at)
+            ticks.append(follower._role.ticked_at)
             return set_state(state)
 
         with follower._lock, mock.patch.object(follower, "_set_state", lose_first_race):
@@ -412,7 +397,7 @@ def test_a_follower_that_loses_race_after_race_does_not_fall_silent_and_needs_no
         set_state, ticks = follower._set_state, []
 
         def lose_race(state):
-            ticks.append(follower._ticked_at)
+            ticks.append(follower._role.ticked_at)
             before = run.state().get_state()
             assert wait_until(lambda: leader.num_nodes_waiting() or run.state().get_state() != before, LONG)
             return set_state(state)
@@ -456,7 +441,7 @@ def test_a_delayed_write_of_a_follower_removes_no_member_that_has_come_back():
                 pool.submit(poll, node)
             with absent._lock:  # This keeps it from sending heartbeats.
                 assert is_held.wait(LONG)
-            assert wait_until(lambda: absent.node not in (*leader._silent, *leader._lease.silent), LONG)
+            assert wait_until(lambda: absent.node not in (*leader._role.silent, *leader._role.lease.silent), LONG)
             before = run.state().get_state()
             assert wait_until(lambda: run.state().get_state() != before, LONG)
             may_arrive.set()

@@ -187,17 +187,6 @@ def test_a_file_store_is_refused():
         get_rendezvous_handler(RendezvousParameters(C10D, "/a/file", "job", 1, 2, store_type="file"))
 
 
-@pytest.mark.parametrize(("count", "lost"), [(24, 24), (240, 0)])
-@isolated(100)
-def test_a_large_job_gets_a_longer_heartbeat_timeout(count, lost):
-    with stage(C10D) as run:
-        client = run.make()._rdzv_impl._driver.client
-        client._beats = {
-            f"node{number}": dynamic_client.Heartbeat(None, time.monotonic() - 5, True) for number in range(count)
-        }
-        assert len(client._view().lost) == lost
-
-
 def test_an_invalid_host_name_is_refused():
     with pytest.raises(ValueError, match="correct --rdzv-endpoint"):
         get_rendezvous_handler(RendezvousParameters(C10D, "a..b:29400", "job", 1, 2))

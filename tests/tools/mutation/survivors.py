@@ -5,7 +5,6 @@ from __future__ import annotations
 _QUOTE = "It changes only how much of a broken text the error quotes."
 _PLACEHOLDER = "It stands in for a revision that no decision reads, so any fixed number will do."
 _MISSING_BOUNDS = "It stands in for missing bounds, which a mismatch never has."
-_TUNED_LIMIT = "It moves a limit that only saves reads, and only for the value at that very limit."
 _TUNED_PAUSE = "It shortens a pause whose exact length is a matter of tuning, and the tests still bound it."
 _SINGLE_INSTANT = "It moves a time limit by a single instant."
 _NEGATED_TWICE = "It negates a flag on both sides of a comparison."
@@ -28,13 +27,10 @@ REASONS: dict[str, str] = {
     "dynamic.batch._place_of comparison 2": _NEGATED_TWICE,
     "dynamic.batch._place_of comparison 3": _NEGATED_TWICE,
     "dynamic.batch.is_due constant 3": _TUNED_PAUSE,
-    "dynamic.heartbeats.allowed_silence comparison 2": _SINGLE_INSTANT,
-    "dynamic.heartbeats.is_copy_due comparison 1": _SINGLE_INSTANT,
-    "dynamic.heartbeats.is_large comparison 1": _TUNED_LIMIT,
-    "dynamic.heartbeats.may_lag comparison 1": _TUNED_LIMIT,
-    "dynamic.heartbeats.read_pause constant 1": _TUNED_PAUSE,
-    "dynamic.heartbeats.tick_pause constant 1": _TUNED_PAUSE,
     "dynamic.heartbeats.was_out_of_contact comparison 1": _SINGLE_INSTANT,
+    "dynamic.leader.is_copy_due comparison 1": _SINGLE_INSTANT,
+    "dynamic.leader.note_read constant 1": _TUNED_PAUSE,
+    "dynamic.leader.silent_nodes comparison 2": _SINGLE_INSTANT,
     "dynamic.worker._want_confirm constant 2": "It stands in for rank 0, which confirms nothing.",
     "dynamic.system._batch_moves constant 2": "It asks for combinations of more nodes than there are, and gets none.",
     "core.codec.decode constant 1": _QUOTE,
