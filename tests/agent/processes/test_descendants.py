@@ -179,6 +179,25 @@ def test_a_restart_ends_a_wrappers_trainer_that_has_no_hook_and_leaves_its_pytho
 
 
 @isolated(120)
+def test_of_a_killed_workers_python_programs_only_one_with_torch_ends_and_a_successful_workers_all_stay():
+    script = f"""
+        import subprocess
+        def start(code):
+            command = [sys.executable, "-S", "-c", code + "; import time; print(flush=True); time.sleep(100)"]
+            (child := subprocess.Popen(command, stdout=subprocess.PIPE)).stdout.readline()
+            return child.pid
+        say("started", children=[start({LOAD_TORCH!r}), start("pass")]), wait_for("finish")
+    """
+    job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A")
+    (first,) = job.hears("started")
+    os.kill(first["pid"], signal.SIGKILL)
+    (second,) = job.hears("started", round=2)
+    job.touch("finish")
+    job.ends(A=0)
+    assert list(map(is_alive, first["children"] + second["children"])) == [False, True, True, True]
+
+
+@isolated(120)
 def test_a_restart_ends_the_server_of_a_worker_that_has_failed_second_as_torchrun_does():
     script = """
         import subprocess

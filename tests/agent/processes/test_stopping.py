@@ -205,26 +205,6 @@ def test_a_signal_that_logging_swallows_is_not_lost(line):
 
 
 @isolated(120)
-def test_the_python_child_of_a_killed_worker_ends_before_the_next_round_and_that_of_a_successful_one_stays():
-    """The killed worker may have been the wrapper of a trainer."""
-    script = """
-        import subprocess
-        child = subprocess.Popen([sys.executable, "-S", "-c", "import time; time.sleep(100)"])
-        say("started", child=child.pid)
-        wait_for("finish")
-    """
-    job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A")
-    (first,) = job.hears("started")
-    os.kill(first["pid"], signal.SIGKILL)
-    (second,) = job.hears("started", round=2)
-    assert not is_alive(first["child"])
-    job.touch("finish")
-    job.ends(A=0)
-    assert is_alive(second["child"])
-    os.kill(second["child"], signal.SIGKILL)
-
-
-@isolated(120)
 def test_a_worker_that_trains_inside_an_except_block_gets_its_signal_at_once():
     script = """
         try:
