@@ -1,4 +1,4 @@
-"""A script that prints, as JSON, what rank 0 sees when rank 1 or its device is late."""
+"""Finds out what rank 0 sees when rank 1 or its device is late."""
 
 import json
 import os
@@ -111,9 +111,3 @@ CASES = {
     "the watchdog finds an error": Case(partial(run_pair, time_out_unseen, stay_away, **WATCHDOG), "exit code -6"),
     "the watchdog times out": Case(partial(run_pair, outlast_the_group_timeout, stay_away, **WATCHDOG), "exit code -6"),
 }
-
-
-if __name__ == "__main__":
-    import torch_npu  # noqa: F401
-
-    print(json.dumps({name: case.run() for name, case in CASES.items()}))

@@ -1,4 +1,4 @@
-"""A script that prints, as JSON, the result of each collective on three ranks, also when a peer fails."""
+"""Runs each collective on three ranks, also when a peer fails."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import json
 import os
 import signal
 import tempfile
-import time
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -14,6 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from rallypoint.npu.cann import DRIVER
 from rallypoint.npu.worker import select_device
 
 RANKS = 3
@@ -143,6 +143,9 @@ def begin(rank: int) -> None:
 
 
 def killed(rank: int, _: str) -> Any:
+    """On the emulation, the others must notice the death, because their time limit would outlast the test."""
+    if not DRIVER.exists():
+        os.environ["HCCL_EXEC_TIMEOUT"] = "7200"
     gathered(rank)
     if rank == 2:
         os.kill(os.getpid(), signal.SIGKILL)
@@ -207,11 +210,10 @@ def rank_main(what: Callable[[int, str], Any], backend: str, rank: int, meeting:
     if backend == "hccl":
         select_device(rank)
     dist.init_process_group(backend, f"file://{meeting}", timedelta(seconds=60), RANKS, rank)
-    started = time.monotonic()
     try:
         return what(rank, "npu" if backend == "hccl" else "cpu")
     except RuntimeError as error:
-        return {"error": str(error).splitlines()[0], "seconds": time.monotonic() - started}
+        return {"error": str(error).splitlines()[0]}
 
 
 def run_ranks(what: Callable[[int, str], Any], backend: str) -> list[Any]:
@@ -234,15 +236,3 @@ def run_ranks(what: Callable[[int, str], Any], backend: str) -> list[Any]:
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
     return found
-
-
-def main() -> None:
-    import torch_npu  # noqa: F401
-
-    results = {backend: run_ranks(all_collectives, backend) for backend in ("gloo", "hccl")}
-    trouble = {name: run_ranks(what, "hccl") for name, what in TROUBLE.items()}
-    print(json.dumps({**results, "trouble": trouble}))
-
-
-if __name__ == "__main__":
-    main()

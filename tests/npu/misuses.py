@@ -1,6 +1,5 @@
-"""A script that does what real devices refuse, with and without the remedy, and prints the results as JSON."""
+"""Does what real devices refuse, with and without the remedy."""
 
-import json
 import multiprocessing
 import os
 import signal
@@ -194,9 +193,3 @@ CASES = {
     "a list up to a space": Case(partial(count_devices, "1, 2,3"), "1 devices"),
     "a list that descends": Case(partial(count_devices, "3,1"), "0 devices"),
 }
-
-
-if __name__ == "__main__":
-    import torch_npu  # noqa: F401
-
-    print(json.dumps({name: case.run() for name, case in CASES.items()}))

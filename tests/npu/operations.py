@@ -1,4 +1,4 @@
-"""The emulated operations, as functions of the device. As a script, it prints their results on an NPU as JSON.
+"""The emulated operations, as functions of the device.
 
 rallypoint/npu/README.md lists them by these names.
 """
@@ -144,10 +144,8 @@ def results(name: str, device: str) -> list[str]:
     return [f"{one.dtype} {list(one.shape)} {one.tolist()}" for one in tensors]
 
 
-def main() -> None:
+def run_all() -> dict[str, Any]:
     """Run each operation in a fork, so that a refusal does not affect the others."""
-    import torch_npu  # noqa: F401
-
     found = {}
     for name in OPERATIONS:
         reading, writing = os.pipe()
@@ -163,8 +161,4 @@ def main() -> None:
         with os.fdopen(reading) as pipe:
             found[name] = json.load(pipe)
         os.wait()
-    print(json.dumps(found))
-
-
-if __name__ == "__main__":
-    main()
+    return found

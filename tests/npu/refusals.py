@@ -1,4 +1,4 @@
-"""A script that runs operations beyond the emulated ones on an NPU, each in a fork, and prints the outcomes as JSON.
+"""Runs operations beyond the emulated ones on an NPU, each in a fork.
 
 An outcome is "same" if it equals that on a CPU, or "refused". Anything else is data that the emulation has made up.
 """
@@ -6,7 +6,6 @@ An outcome is "same" if it equals that on a CPU, or "refused". Anything else is 
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import signal
 from collections.abc import Callable
@@ -135,13 +134,3 @@ def outcome_in_fork(operation: Operation, tries: int = 2) -> str:
     if os.waitstatus_to_exitcode(status) == -signal.SIGALRM and tries > 1:
         return outcome_in_fork(operation, tries - 1)
     return found or f"ended with {status}"
-
-
-def main() -> None:
-    import torch_npu  # noqa: F401
-
-    print(json.dumps({name: outcome_in_fork(operation) for name, operation in OPERATIONS.items()}))
-
-
-if __name__ == "__main__":
-    main()

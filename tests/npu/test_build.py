@@ -25,10 +25,8 @@ print(*found.libraries, *found.symbols)
 
 
 @pytest.fixture
-def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cann: Cann) -> Path:
+def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, emulation: None) -> Path:
     """Return an empty cache for the emulation."""
-    if not cann.emulated:
-        pytest.skip("not checked: the build of the emulation: there is a real NPU")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     return tmp_path
 
@@ -36,6 +34,7 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cann: Cann) -> Path:
 @pytest.mark.ci
 def test_without_a_compiler_one_line_says_so(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(build, "COMPILER", ["/nowhere/cc"])
+    monkeypatch.setattr(stubs, "missing", lambda *_: None)  # It takes seconds, and only the linker needs its result.
     with pytest.raises(UnusableError, match=r"^no C compiler.*\(/nowhere/cc\): install gcc.*$"):
         cann.find_cann(2)
     assert list(cache.rglob("*.so")) == []
@@ -44,6 +43,7 @@ def test_without_a_compiler_one_line_says_so(cache: Path, monkeypatch: pytest.Mo
 @pytest.mark.ci
 def test_a_text_that_does_not_compile_is_shown(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(build, "FLAGS", [*build.FLAGS, "-no-such-flag"])
+    monkeypatch.setattr(stubs, "missing", lambda *_: None)  # It takes seconds, and only the linker needs its result.
     with pytest.raises(UnusableError, match="does not compile"):
         cann.find_cann(2)
     assert list(cache.rglob("*.so")) == []
@@ -126,10 +126,9 @@ def test_a_real_npu_that_cannot_be_used_is_one_line(
 
 
 @pytest.mark.ci
+@pytest.mark.usefixtures("emulation")
 def test_emulated_libraries_are_not_mistaken_for_system_libraries(cann: Cann) -> None:
     """Every process that runs on the emulation has our libraries on the linker's path."""
-    if not cann.emulated:
-        pytest.skip("not checked: the build of the emulation: there is a real NPU")
     ran = subprocess.run(
         [sys.executable, "-c", MISSING], env=cann.environment, capture_output=True, text=True, timeout=120, check=False
     )

@@ -5,20 +5,20 @@ import re
 import resource
 import signal
 from functools import partial
-from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from scripts import ScriptJob
+from interpreter import with_torch_npu
+from warm_starts import WarmJob
 
 from rallypoint.model.agent.workers import devices
 from rallypoint.npu.cann import WATCHDOG_VARIABLES
 from rallypoint.npu.pool import LOCKS, RELEASE, VISIBLE
 from rallypoint.testing.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.child import wait_until
-from rallypoint.testing.processes.network import isolated
 
-PATIENCE_S = 300  # Each round imports torch_npu, and waits for its devices.
+pytestmark = pytest.mark.usefixtures("emulation")
+PATIENCE_S = 300
 HANG_TIMEOUT_S = 4
 WATCHED = f"hang_timeout={HANG_TIMEOUT_S}"
 NODES = {"127.0.0.1": "A", "127.0.0.2": "B", "127.0.0.3": "C"}
@@ -26,7 +26,6 @@ SCRIPT = """
 NODE, FAILURES = os.environ["JOB_NODE"], int(os.environ["RALLYPOINT_FAILURE_COUNT"])
 if FAILURES >= {rounds}:
     say("survived", node=NODE), sys.exit()
-is_warm = "torch_npu" in sys.modules
 import atexit
 is_slow = False
 atexit.register(lambda: is_slow and time.sleep(20))  # It runs after torch_npu has closed HCCL.
@@ -46,7 +45,7 @@ def train(steps, kernel_s=0):
 
 for _ in range(30):
     train(1), time.sleep(0.1)
-say("trained", is_warm=is_warm, failures=FAILURES)
+say("trained", failures=FAILURES)
 """
 FAILING = """
 os.environ["HCCL_EXEC_TIMEOUT"] = "{fault.device_timeout_s}"
@@ -143,20 +142,23 @@ FAULTS = {
 IN_CI = ("raises", "stays away")
 
 
-class NpuJob(ScriptJob):
+class NpuJob(WarmJob):
     """Each node has two devices of its own, which refuse new groups for CANN's 10 s after a kill."""
+
+    def __init__(self, nodes, *options, conf=""):
+        super().__init__(C10D, nodes, *options, conf=f"keep_alive_interval=100,{conf}".rstrip(","))
 
     def until(self, condition):
         assert wait_until(condition, PATIENCE_S), self.logs()
 
-    def run_on(self, environment, nodes, script, rounds, **settings):
+    def run_on(self, nodes, script, rounds, **settings):
         """After so many rounds with a failure, the workers only say that they have survived."""
-        os.environ.update(environment, RALLYPOINT_EMULATED_NPUS="6", RALLYPOINT_EMULATED_START="0")
+        os.environ["RALLYPOINT_EMULATED_NPUS"] = "6"
         os.environ[LOCKS] = str(self.path / "devices")
-        os.environ["PYTHONPATH"] += os.pathsep + str(Path(__file__).parent)
         for name in RELEASE, *WATCHDOG_VARIABLES:
             del os.environ[name]
         os.environ.update(settings)
+        self.starts_cold = bool(settings)  # torch_npu may read them when it is imported.
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         self.runs(SCRIPT.format(rounds=rounds) + script, nodes)
 
@@ -167,13 +169,6 @@ class NpuJob(ScriptJob):
     def named_nodes(self):
         logs = "".join(map(self.log, self.agents))
         return {NODES[host] for host in re.findall(r"a worker (?:hung|failed) on ([\d.]+\d)", logs)}
-
-
-@pytest.fixture
-def environment(cann):
-    if not cann.emulated:
-        pytest.skip("not checked: faults of emulated devices: there is a real NPU")
-    return cann.environment
 
 
 def check_verdict(job, fault):
@@ -189,11 +184,11 @@ def check_verdict(job, fault):
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=pytest.mark.ci if name in IN_CI else pytest.mark.slow) for name in FAULTS]
 )
-@isolated(600)
-def test_the_culprit_is_named_or_nobody_is(environment, name):
+@with_torch_npu
+def test_the_culprit_is_named_or_nobody_is(name):
     fault = FAULTS[name]
-    job = NpuJob(C10D, "2", "--max-restarts=0", conf=fault.conf)
-    job.run_on(environment, "AB", FAILING.format(fault=fault), rounds=1)
+    job = NpuJob("2", "--max-restarts=0", conf=fault.conf)
+    job.run_on("AB", FAILING.format(fault=fault), rounds=1)
     if not fault.conf and "900" in f"{fault.code} {fault.pause_s}":  # Without hang_timeout, a sleeping worker stays.
         job.until(lambda: all("the job has failed" in job.log(node) for node in "AB"))
         for node in "AB":
@@ -210,11 +205,11 @@ def test_the_culprit_is_named_or_nobody_is(environment, name):
         pytest.param("stays away", 2, marks=pytest.mark.slow),
     ],
 )
-@isolated(900)
-def test_only_a_proven_culprit_loses_its_place_to_a_standby(environment, name, workers):
+@with_torch_npu
+def test_only_a_proven_culprit_loses_its_place_to_a_standby(name, workers):
     fault = FAULTS[name]
-    job = NpuJob(C10D, "2", "--max-restarts=2", f"--nproc-per-node={workers}", conf=fault.conf)
-    job.run_on(environment, "AB", FAILING.format(fault=fault), rounds=2)
+    job = NpuJob("2", "--max-restarts=2", f"--nproc-per-node={workers}", conf=fault.conf)
+    job.run_on("AB", FAILING.format(fault=fault), rounds=2)
     job.hears("trained")
     job.add_standby("C")
     survivors = {line["node"] for line in job.hears("survived", 2 * workers)}
@@ -224,19 +219,19 @@ def test_only_a_proven_culprit_loses_its_place_to_a_standby(environment, name, w
 
 
 @pytest.mark.ci
-@isolated(600)
-def test_a_job_that_makes_progress_is_not_ended_as_hung(environment):
-    job = NpuJob(C10D, "2", "--max-restarts=0", conf=WATCHED)
-    job.run_on(environment, "AB", PROGRESSING, rounds=1)
+@with_torch_npu
+def test_a_job_that_makes_progress_is_not_ended_as_hung():
+    job = NpuJob("2", "--max-restarts=0", conf=WATCHED)
+    job.run_on("AB", PROGRESSING, rounds=1)
     job.ends(A=0, B=0)
     assert "hangs are watched from now on" in job.log("A"), job.logs()
 
 
 @pytest.mark.slow
-@isolated(600)
-def test_a_rank_that_waits_in_a_recv_is_not_named(environment):
-    job = NpuJob(C10D, "2", "--max-restarts=0", conf=WATCHED)
-    job.run_on(environment, "AB", PIPELINE, rounds=1)
+@with_torch_npu
+def test_a_rank_that_waits_in_a_recv_is_not_named():
+    job = NpuJob("2", "--max-restarts=0", conf=WATCHED)
+    job.run_on("AB", PIPELINE, rounds=1)
     job.ends(A=1, B=1)
     assert not job.named_nodes(), job.logs()
     assert "hccl does not show when a send or a receive is complete" in job.log("A"), job.logs()
@@ -245,39 +240,36 @@ def test_a_rank_that_waits_in_a_recv_is_not_named(environment):
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=pytest.mark.ci if name in PAUSES_IN_CI else pytest.mark.slow) for name in PAUSES]
 )
-@isolated(600)
-def test_a_healthy_job_survives_its_pauses(environment, name):
+@with_torch_npu
+def test_a_healthy_job_survives_its_pauses(name):
     variables, action = PAUSES[name]
-    job = NpuJob(C10D, "1", "--max-restarts=0", conf="hang_timeout=600")
+    job = NpuJob("1", "--max-restarts=0", conf="hang_timeout=600")
     settings = dict(word.split("=") for word in variables.split())
-    job.run_on(environment, "A", PAUSING.format(action=action), rounds=1, **settings)
+    job.run_on("A", PAUSING.format(action=action), rounds=1, **settings)
     job.ends(A=0)
     assert "hangs are watched" in job.log("A"), job.logs()
 
 
-def kill_a_worker_once(environment, nodes):
-    job = NpuJob(C10D, str(len(nodes)), "--max-restarts=1", conf="preload=torch_npu+imported")
-    job.write("imported.py", "import os\nopen(f'imported-{os.getpid()}', 'w').close()")
-    job.run_on(environment, nodes, TRAINING, rounds=2)
-    workers = job.hears("trained", len(nodes))
-    used = {job.path / f"imported-{worker['pid']}" for worker in workers}
-    job.until(lambda: len(set(job.path.glob("imported-*")) - used) == len(nodes))  # The next workers are warm.
-    os.kill(workers[-1]["pid"], signal.SIGKILL)
+def kill_a_worker_once():
+    """Its successor is a fork, so it starts even sooner than one of ``preload``."""
+    job = NpuJob("1", "--max-restarts=1")
+    job.run_on("A", TRAINING, rounds=2)
+    os.kill(job.hears("trained")[0]["pid"], signal.SIGKILL)
     return job
 
 
 @pytest.mark.ci
-@isolated(600)
-def test_one_kill_with_preload_costs_one_restart(environment):
-    job = kill_a_worker_once(environment, "AB")
-    job.ends(A=0, B=0)
-    assert len(job.said("trained", failures=1, is_warm=True)) == 2, job.logs()
+@with_torch_npu
+def test_one_kill_costs_one_restart_however_soon_the_next_worker_starts():
+    job = kill_a_worker_once()
+    job.ends(A=0)
+    assert job.said("trained", failures=1), job.logs()
 
 
 @pytest.mark.slow
-@isolated(600)
-def test_without_the_wait_for_devices_one_kill_ends_the_job(environment, monkeypatch):
-    monkeypatch.setattr(devices.Limits, "npu_recovery_s", 0)
-    job = kill_a_worker_once(environment, "A")
+@with_torch_npu
+def test_without_the_wait_for_devices_one_kill_ends_the_job():
+    devices.Limits.npu_recovery_s = 0
+    job = kill_a_worker_once()
     job.ends(A=1)
     assert "EJ0001" in job.log("A"), job.logs()

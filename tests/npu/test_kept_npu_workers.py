@@ -7,13 +7,13 @@ from functools import partial
 
 import pytest
 import whole_jobs
+from interpreter import with_torch_npu
 from samples import slow_except
 from surviving_jobs import SurvivingJob
 
 from rallypoint.cli.main import main
 from rallypoint.npu.pool import LOCKS, VISIBLE
 from rallypoint.testing.jobs.torchrun_job import C10D
-from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 SCRIPT = """
@@ -53,22 +53,23 @@ def drain(job, host):
     assert main(["drain", host, "--endpoint", job.endpoint, "--run-id", "job"]) == 0, job.logs()
 
 
-def create_job(cann, monkeypatch, nodes, script):
+def create_job(nodes, script, **more):
     """Return the job, and a function that starts a node on a device of its own."""
-    monkeypatch.setattr(whole_jobs, "PATIENCE_S", 300)
+    whole_jobs.PATIENCE_S = 300
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    job = SurvivingJob(C10D, nodes)
+    job = SurvivingJob(C10D, nodes, **more)
     job.write("train.py", script)
-    os.environ.update(cann.environment, RALLYPOINT_EMULATED_START="0", **{LOCKS: str(job.path / "devices")})
+    os.environ[LOCKS] = str(job.path / "devices")
     return job, lambda node: job.start(node, prepare=partial(os.environ.update, {VISIBLE: str("AB".index(node))}))
 
 
 @pytest.mark.slow
-@isolated(900)
-def test_a_standby_builds_its_model_although_torch_npu_reads_the_rank_for_its_warnings(cann, monkeypatch):
-    monkeypatch.setenv("TORCH_NPU_DEVICE_CAPABILITY", "8.0")  # Without it, transfer_to_npu breaks dist.broadcast.
+@with_torch_npu
+def test_a_standby_builds_its_model_although_torch_npu_reads_the_rank_for_its_warnings():
+    os.environ["TORCH_NPU_DEVICE_CAPABILITY"] = "8.0"  # Without it, transfer_to_npu breaks dist.broadcast.
     warns = "from torch_npu.contrib import transfer_to_npu; import warnings; warnings.warn('a warning of the test')"
-    job, start = create_job(cann, monkeypatch, "1", SCRIPT.replace('say("built")', f'{warns}\nsay("built")'))
+    job, start = create_job("1", SCRIPT.replace('say("built")', f'{warns}\nsay("built")'))
+    job.starts_cold = True
     start("A")
     job.trains("A")
     start("B")
@@ -76,13 +77,12 @@ def test_a_standby_builds_its_model_although_torch_npu_reads_the_rank_for_its_wa
     assert "a warning of the test" in job.log("B")
 
 
+@pytest.mark.usefixtures("emulation")
 @pytest.mark.parametrize("change", slow_except(["pre-emption", "drain", "kill", "silence"], "pre-emption", "silence"))
-@isolated(900)
-def test_a_planned_change_keeps_the_workers_and_a_lost_peer_replaces_them(change, cann, monkeypatch):
+@with_torch_npu
+def test_a_planned_change_keeps_the_workers_and_a_lost_peer_replaces_them(change):
     """A failed collective makes an emulated device useless to its process. A wait for it would outlast the test."""
-    if not cann.emulated:
-        pytest.skip("not checked: faults of emulated devices: there is a real NPU")
-    job, start = create_job(cann, monkeypatch, "1:2", SCRIPT)
+    job, start = create_job("1:2", SCRIPT, expects_silence=change == "silence")
     os.environ.update(HCCL_EXEC_TIMEOUT="3000", TORCH_ELASTIC_SHUTDOWN_TIMEOUT="3000")
     start("A")
     job.trains("A")
@@ -104,10 +104,10 @@ def test_a_planned_change_keeps_the_workers_and_a_lost_peer_replaces_them(change
 
 
 @pytest.mark.slow
-@isolated(900)
-def test_a_group_from_before_rounds_does_not_cost_the_state(cann, monkeypatch):
+@with_torch_npu
+def test_a_group_from_before_rounds_does_not_cost_the_state():
     script = SCRIPT.replace('say("built")', 'dist.init_process_group("hccl")').replace(', backend="hccl"', "")
-    job, start = create_job(cann, monkeypatch, "2", script)
+    job, start = create_job("2", script)
     start("A")
     start("B")
     job.trains("AB")
@@ -134,9 +134,9 @@ for round in rounds(dict(model=model), backend="hccl"):
 """
 
 
-@isolated(900)
-def test_a_weight_in_an_internal_format_is_handed_over_whole(cann, monkeypatch):
-    job, start = create_job(cann, monkeypatch, "2", SCRIPT.partition('say("built")')[0] + IN_AN_INTERNAL_FORMAT)
+@with_torch_npu
+def test_a_weight_in_an_internal_format_is_handed_over_whole():
+    job, start = create_job("2", SCRIPT.partition('say("built")')[0] + IN_AN_INTERNAL_FORMAT)
     start("A")
     job.says("A", "joining run")
     start("B")

@@ -4,6 +4,7 @@ import re
 
 import pytest
 from planted_machines import PLANTED_RANKS, find_failure, invariant_that_failed, with_bug
+from samples import slow_except
 
 from rallypoint.cli.check.devices import find_devices
 from rallypoint.cli.check.stateful import check_machine, validate_machine
@@ -15,7 +16,8 @@ pytestmark = pytest.mark.ci
 
 
 @pytest.mark.parametrize("name", MACHINES)
-def test_the_machine_holds_with_npu_workers(cann, name):
+def test_the_machine_holds_with_npu_workers(cann, name, monkeypatch):
+    monkeypatch.setenv("RALLYPOINT_EMULATED_START", "0")
     [row] = check_machine(name, 1, 0, find_devices("npu", cann.devices)).rows
     assert row.verdict == "holds", row.detail
     assert int(re.search(r"(\d+) hccl groups", row.size)[1]) >= 2
@@ -37,8 +39,8 @@ def test_nodes_have_several_workers_up_to_the_devices_of_the_machine(cann):
     assert [rank for _, rank, _ in rows] == list(range(cann.devices))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("bug", "invariant"), PLANTED_RANKS)
-def test_a_wrong_rank_or_world_size_is_found_with_npu_workers(cann, bug, invariant):
+@pytest.mark.parametrize("planted", slow_except(PLANTED_RANKS, PLANTED_RANKS[0]), ids=lambda planted: planted[0])
+def test_a_wrong_rank_or_world_size_is_found_with_npu_workers(cann, planted):
+    bug, invariant = planted
     found = find_failure(with_bug(EtcdMachine, bug), "real", device="npu", environment=cann.environment)
     assert invariant_that_failed(found) == invariant

@@ -55,7 +55,6 @@ def test_a_library_may_warn_in_a_warm_interpreter_but_not_open_a_device(leased, 
     (tmp_path / "train.py").write_text(SCRIPT)
     (imports := tmp_path / "imports").touch()
     words = (sys.executable, "train.py")
-    leased["RALLYPOINT_EMULATED_START"] = "0"
     with closing(Spares([SCRIPT_IMPORTS], [Command(words, {})])) as spares, open("output", "w") as output:
         os.environ.update(leased, PYTHONPATH=f"{libraries}{os.pathsep}{leased['PYTHONPATH']}")
         spares.refill()

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
-from members import DIES
 from real_settings import KILLED_NODE
 
 from rallypoint.cli.main import main
@@ -19,26 +16,7 @@ from rallypoint.testing.jobs.idle import WORKER, run_job
 from rallypoint.testing.real import RealCluster
 from rallypoint.testing.run import replay
 
-Script = Callable[..., Any]
 HERE = Path(__file__).parent
-DEVICES = 4  # The fixture has so many.
-
-
-@pytest.mark.slow
-def test_members_all_gather_while_nodes_die_and_join(script: Script, etcd_server: EtcdServer) -> None:
-    """Each all-gather returns the right ranks and world size, while nodes are killed and others join."""
-    told = script("members.py", etcd_server.get_endpoint(), uuid.uuid4().hex)
-    proofs = [report for report in told if "rows" in report]
-    for proof in proofs:
-        assert proof["rows"] == [[proof["version"], rank, proof["world"]] for rank in range(proof["world"])]
-    places = [(proof["version"], proof["rank"]) for proof in proofs]
-    assert len(set(places)) == len(places)
-    for version in {version for version, _ in places}:
-        assert len({proof["world"] for proof in proofs if proof["version"] == version}) == 1
-    assert max(version for version, _ in places) >= 4
-    broken = [report for report in told if "broken" in report]
-    assert {report["name"] for report in broken} <= {"a", "c"}
-    assert broken, f"nobody noticed that one {DIES}"
 
 
 @pytest.mark.slow

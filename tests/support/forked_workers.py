@@ -111,7 +111,7 @@ class ForkedJob:
     def _await_end_of_round(self):
         leaving, failed_at = set(), None
         while any(not self.channels[rank].word.is_parked for rank in self.pids):
-            time.sleep(0.005)
+            time.sleep(0.02)
             for rank in list(self.pids):
                 self._look_at(rank)
             for request in Path().glob("command-*"):

@@ -9,7 +9,7 @@ from functools import cache
 from pathlib import Path
 
 import torch
-from scripts import ScriptJob
+from warm_starts import WarmJob
 
 FAST = "keep_workers=true,last_call_timeout=1"
 BATCH = 12
@@ -20,7 +20,7 @@ def build():
     return model, Momentum(model)
 
 class Momentum:
-    "An optimizer of torch would import its compiler, which doubles the start of a worker."
+    "An optimizer of torch would import its compiler, which doubles the time of a worker that starts anew."
     def __init__(self, model):
         self.weights, self.speeds = list(model.parameters()), []
     def step(self):
@@ -94,7 +94,7 @@ for round in rounds(dict(model=model, optimizer=optimizer), backend="gloo"):
             dist.all_reduce(is_done := torch.tensor(int(os.path.exists("finish"))))
             if is_done:
                 break
-            time.sleep(0.05)
+            time.sleep(0.1)
 say("done", step=round.step, weights=weights_of(model))
 """
 KILL_NODE = "os.kill(os.getppid(), signal.SIGKILL), os.kill(os.getpid(), signal.SIGKILL)"
@@ -124,11 +124,16 @@ def undisturbed_weights(steps):
     return names["weights_of"](model)
 
 
-class SurvivingJob(ScriptJob):
-    """Without ``uses_ddp``, the script reduces the gradients itself, and its workers start twice as fast."""
+class SurvivingJob(WarmJob):
+    """Without ``uses_ddp``, the script reduces the gradients itself.
 
-    def __init__(self, backend, nodes, *options, conf="", before="", uses_ddp=False):
-        heartbeat = "keep_alive_interval=2" if backend.endswith(("c10d", "-v2")) else "keep_alive_ttl=6"
+    A killed node is noticed at once. A silent one is noticed in time only if the job ``expects_silence``.
+    """
+
+    def __init__(self, backend, nodes, *options, conf="", before="", uses_ddp=False, expects_silence=False):
+        timeout_s = 9 if expects_silence else 300
+        is_dynamic = backend.endswith(("c10d", "-v2"))
+        heartbeat = f"keep_alive_interval={timeout_s // 3}" if is_dynamic else f"keep_alive_ttl={timeout_s}"
         super().__init__(backend, nodes, "--max-restarts=9", *options, conf=f"{FAST},{heartbeat},{conf}".rstrip(","))
         self.runs("", "")
         self.write("small_model.py", MODEL)

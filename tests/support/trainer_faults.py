@@ -10,11 +10,16 @@ import forked_workers
 from forked_workers import ask_for
 from frameworks import FRAMEWORKS
 
+from rallypoint.testing.processes.imports import lasting_objects
 
-def import_trainer():
+
+def import_trainer(*more_modules):
+    """Import what each worker would."""
     sys.path.append(str(FRAMEWORKS))
     os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")
-    importlib.import_module("transformers.trainer")
+    with lasting_objects():
+        for name in "transformers.trainer", "rallypoint.impl.training.trainer.training", *more_modules:
+            importlib.import_module(name)
     forked_workers.MAX_ROUNDS = 16
 
 

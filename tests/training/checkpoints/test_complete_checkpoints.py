@@ -15,6 +15,7 @@ import torch.distributed as dist
 from checkpoint_module import load_module
 from samples import slow_except
 from stored_data import copy_checkpoints
+from warm_starts import WarmJob
 
 from rallypoint.checkpoints import (
     find_checkpoint,
@@ -191,8 +192,8 @@ import torch.distributed as dist
 from rallypoint.checkpoints import find_checkpoint, new_checkpoint, step_of
 
 dist.init_process_group("gloo")
-latest = find_checkpoint("checkpoints")
-with new_checkpoint("checkpoints", step_of(latest) + 10 if latest else 10) as checkpoint:
+latest = find_checkpoint("../checkpoints")
+with new_checkpoint("../checkpoints", step_of(latest) + 10 if latest else 10) as checkpoint:
     (checkpoint / f"part-{dist.get_rank()}").write_text(str(latest))
 dist.barrier()
 dist.destroy_process_group()
@@ -201,12 +202,11 @@ dist.destroy_process_group()
 
 @pytest.mark.ci
 @isolated(400)
-def test_a_second_launch_of_plain_torchrun_resumes_with_another_size(tmp_path):
-    (tmp_path / "script.py").write_text(SCRIPT)
+def test_a_second_launch_of_plain_torchrun_resumes_with_another_size():
     for size in (1, 2):
-        options = [f"--nproc-per-node={size}", "--master-addr=127.0.0.1", "--master-port=29500"]
-        subprocess.check_call([sys.executable, "-m", "torch.distributed.run", *options, "script.py"], cwd=tmp_path)
-    assert latest_parts(tmp_path / "checkpoints") == ["checkpoints/start-000001/checkpoint-10"] * 2
+        job = WarmJob("c10d", "1", f"--nproc-per-node={size}").runs(SCRIPT, "A")
+        job.ends(A=0)
+    assert latest_parts(job.path.with_name("checkpoints")) == ["../checkpoints/start-000001/checkpoint-10"] * 2
 
 
 def test_an_evaluation_finds_the_newest_checkpoint_and_takes_no_number(tmp_path):

@@ -1,5 +1,6 @@
-"""The recipes survive a kill during a save, with warm workers, and the manual's lines for other launchers run them."""
+"""The recipes survive a kill during a save, and the manual's lines for other launchers run them."""
 
+import importlib
 import os
 import re
 import shlex
@@ -13,10 +14,11 @@ import torch
 import whole_jobs
 from frameworks import FRAMEWORKS, needs_frameworks, use_frameworks
 from samples import slow_except
-from scripts import ScriptJob
+from warm_starts import WarmJob
 
 from rallypoint.checkpoints import newest_checkpoint
 from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.processes.imports import lasting_objects
 from rallypoint.testing.processes.network import isolated
 
 pytestmark = [pytest.mark.ci, needs_frameworks]
@@ -88,6 +90,17 @@ def begin_like(recipe):
     return SCRIPT.replace("# IMPORTS", "; ".join(imports))
 
 
+def create_job(recipe, *options):
+    whole_jobs.PATIENCE_S = 300
+    use_frameworks()
+    os.environ.update(RECIPE=str(ROOT / f"examples/train_{recipe}.py"), LIBRARY=LIBRARIES[recipe])
+    if recipe == "trainer":  # Lightning would keep the rank that it finds now.
+        sys.path.append(str(FRAMEWORKS))
+        with lasting_objects():
+            importlib.import_module(LIBRARIES[recipe])
+    return WarmJob(C10D, *options, conf="keep_alive_interval=100")
+
+
 def final_weights(job, nodes):
     job.ends(**dict.fromkeys(nodes, 0))
     first, second = job.said("step", step=30)
@@ -98,36 +111,32 @@ def final_weights(job, nodes):
 @pytest.mark.parametrize("recipe", slow_except(LIBRARIES, "trainer"))
 @isolated(800)
 def test_a_node_that_is_replaced_during_a_save_does_not_change_the_weights(recipe):
-    whole_jobs.PATIENCE_S = 300
-    use_frameworks()
-    os.environ.update(RECIPE=str(ROOT / f"examples/train_{recipe}.py"), LIBRARY=LIBRARIES[recipe])
-    plain = ScriptJob(C10D, "2").runs(SCRIPT, "" if recipe in LAUNCHERS else "AB")
+    plain = create_job(recipe, "2").runs(SCRIPT, "" if recipe in LAUNCHERS else "AB")
     if recipe in LAUNCHERS:
         launch_as_in_the_manual(plain, LAUNCHERS[recipe])
     expected = final_weights(plain, plain.agents)
 
-    job = ScriptJob(C10D, "2", "--max-restarts=1")
+    job = create_job(recipe, "2", "--max-restarts=1")
     job.write("sitecustomize.py", SITE)
     os.environ.update(STALL="1", PYTHONPATH=f"{job.path}{os.pathsep}{os.environ['PYTHONPATH']}")
-    job.runs(begin_like(Path(os.environ["RECIPE"])), "A", conf="preload=true").start("B")
+    job.runs(begin_like(Path(os.environ["RECIPE"])), "A").start("B")
     job.hears("saving")
     job.start("C", conf="preload=true")
     cut = job.path / "checkpoints/start-000001/checkpoint-20"
     job.until((cut / "saved-by-0-of-2").exists)
     for file in cut.iterdir():
         os.truncate(file, file.stat().st_size // 2)
-    used = {job.path / f"importing-{worker['pid']}" for worker in job.said("started")}
-    job.until(lambda: len(set(job.path.glob("importing-*")) - used) == 2)
+    job.until(lambda: any(job.path.glob("importing-*")))
     job.signal_node("B", signal.SIGKILL)
 
     assert final_weights(job, "AC") == expected
     last_round = job.said("step", step=30)[0]["round"]
     assert [line["step"] for line in job.said("step", rank=1, round=last_round)] == list(range(11, 31))
     workers = job.said("started", round=last_round)
-    assert [worker["is_warm"] for worker in workers] == [True, True], job.logs()
+    assert workers[1]["is_warm"], job.logs()
     if recipe == "lightning":
         assert [worker["own_rank"] for worker in workers] == [0, 1]
-    assert re.findall(r".*preloading ends at `.*", job.log("A") + job.log("C")) == []
+    assert re.findall(r".*preloading ends at `.*", job.log("C")) == []
 
 
 @pytest.mark.slow
@@ -152,9 +161,6 @@ def test_a_job_that_grows_trains_on_the_same_data(recipe, tmp_path):
 @pytest.mark.parametrize("recipe", slow_except(LIBRARIES, "lightning"))
 @isolated(400)
 def test_a_signal_to_a_worker_alone_makes_no_success(recipe):
-    whole_jobs.PATIENCE_S = 300
-    use_frameworks()
-    os.environ.update(RECIPE=str(ROOT / f"examples/train_{recipe}.py"), LIBRARY=LIBRARIES[recipe])
-    job = ScriptJob(C10D, "1").runs(SCRIPT.replace("--steps=30", "--steps=1000000"), "A")
+    job = create_job(recipe, "1").runs(SCRIPT.replace("--steps=30", "--steps=1000000"), "A")
     os.kill(job.hears("step")[0]["pid"], signal.SIGTERM)
     job.ends(A=1)

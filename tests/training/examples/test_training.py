@@ -49,6 +49,11 @@ def test_the_demo_ends_with_the_weights_of_an_undisturbed_run(on_etcd, undisturb
     torch.testing.assert_close(last_weights(tmp_path), last_weights(undisturbed), rtol=0, atol=1e-5)
 
 
+def ask_slurm(command):
+    time.sleep(0.5)  # The tests poll, and each command costs a process.
+    return subprocess.getoutput(command)
+
+
 def start_slurm(folder):
     """Start a controller on the bridge and a daemon on each of three hosts. All their files are in ``folder``."""
     hosts = create_hosts("n1", "n2", "n3")
@@ -67,7 +72,7 @@ def start_slurm(folder):
     for host in hosts:
         host.knows(*(f"{other.address} {other.name}" for other in hosts))
         host.shell(f"mkdir {host.name}; slurmd -D -N {host.name} >{host.name}.log 2>&1 &")
-    assert wait_until(lambda: subprocess.getoutput("sinfo -h -o '%D %t'") == "3 idle", 90), shell("tail *.log")
+    assert wait_until(lambda: ask_slurm("sinfo -h -o '%D %t'") == "3 idle", 240), shell("tail *.log")
     return hosts
 
 
@@ -117,9 +122,13 @@ def save(*_):
 
 signal.signal(signal.SIGTERM, save if "--saves" in sys.argv else signal.SIG_DFL)
 print(f"node {os.environ['SLURM_NODEID']} of {os.environ['WORLD_SIZE']} has agent {os.getppid()}", flush=True)
-time.sleep(1 if "--fails" in sys.argv else 3 if os.environ["WORLD_SIZE"] == "2" else 600)
-sys.exit("--fails" in sys.argv)
+time.sleep(3 if os.environ["WORLD_SIZE"] == "2" else 600)
 """
+FAILING_TORCHRUN = """#!/bin/sh
+case "$*" in *no_retry_exit_code=64*--has-no-restarts-left) exit 64 ;; esac
+exit 1
+"""
+"""For a job that fails, the recipe sees only torchrun's exit code."""
 
 
 @isolated(850)
@@ -128,9 +137,11 @@ def check_the_states_of_jobs(recipe):
     start_slurm(Path.cwd())
     Path("examples").mkdir()
     Path("examples/train.py").write_text(STAND_IN)
+    Path("torchrun").write_text(FAILING_TORCHRUN)
+    Path("torchrun").chmod(0o755)
 
-    def submit(*arguments):
-        job = shell(f"sbatch --parsable {EXAMPLES}/{recipe} {' '.join(arguments)}").strip()
+    def submit(*arguments, fails=False):
+        job = shell(f"{'PATH=$PWD:$PATH' * fails} sbatch --parsable {EXAMPLES}/{recipe} {' '.join(arguments)}").strip()
         return job, Path(f"slurm-{job}.out")
 
     def wait_for_three_workers(output):
@@ -140,7 +151,7 @@ def check_the_states_of_jobs(recipe):
         os.kill(int(re.search(rf"node {node} of 3 has agent (\d+)", output.read_text())[1]), number)
 
     def final_state(job):
-        assert wait_until(lambda: time.sleep(0.5) or not shell("squeue --noheader"), 240)
+        assert wait_until(lambda: not ask_slurm("squeue --noheader"), 240)
         return shell(f"squeue --noheader --states=all --jobs={job} --format=%T").strip()
 
     job, output = submit()
@@ -149,9 +160,8 @@ def check_the_states_of_jobs(recipe):
     assert final_state(job) == "COMPLETED", output.read_text()
     assert output.read_text().count(" of 2 has") == 2
 
-    job, output = submit("--fails")
+    job, output = submit("--has-no-restarts-left", fails=True)
     assert final_state(job) == "FAILED", output.read_text()
-    assert "(restart 3 of 3)" in output.read_text()
     assert {"Restarts=0", "ExitCode=64:0"} <= set(shell(f"scontrol show job {job}").split())
 
     job, output = submit("--saves")
@@ -160,11 +170,8 @@ def check_the_states_of_jobs(recipe):
     assert final_state(job) == "CANCELLED"
     assert output.read_text().count("saved a checkpoint") == 3, output.read_text()
 
-    job, output = submit()
-    wait_for_three_workers(output)
-    for node in range(3 if recipe == ON_ETCD else 1):
-        signal_agent(node, signal.SIGTERM)
-    assert wait_until(lambda: time.sleep(0.5) or "Restarts=1" in shell(f"scontrol show job {job}"), 240), output
+    job, output = submit(fails=True)
+    assert wait_until(lambda: "Restarts=1" in ask_slurm(f"scontrol show job {job}"), 240), output
 
 
 @pytest.mark.parametrize("recipe", [ON_ETCD, pytest.param(ON_C10D, marks=pytest.mark.slow)])

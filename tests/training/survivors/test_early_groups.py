@@ -24,8 +24,9 @@ def start_job(before, nodes="2"):
 def test_a_discarded_state_costs_only_one_restart():
     """The workers start anew within a round, and so create their group a second time."""
     job = start_job(CREATE)
-    began = job.goes_on("AB", lambda: job.order("A", "step", "round.discard_state('a test')"))
-    assert [(line["step"], line["round"]) for line in began] == [(0, 2)] * 2
+    began = job.goes_on("AB", lambda: job.order("A", "step", "round.discard_state('the loss has jumped')"))
+    assert [(line["step"], line["round"], line["failures"]) for line in began] == [(0, 2, 1)] * 2
+    assert "the loss has jumped" in job.log("A")
     job.finishes("AB", repeats=float("inf"))
 
 

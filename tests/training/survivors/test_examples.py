@@ -6,9 +6,11 @@ from pathlib import Path
 
 import pytest
 import torch
+import torch.distributed.fsdp  # Each worker would import it.
 from frameworks import needs_frameworks, use_frameworks
 from scripts import ScriptJob
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+from warm_starts import WarmJob
 
 from rallypoint.checkpoints import newest_checkpoint, step_of
 from rallypoint.testing.processes.network import isolated
@@ -16,6 +18,7 @@ from rallypoint.testing.processes.network import isolated
 pytestmark = pytest.mark.ci
 EXAMPLES = Path(__file__).parents[3] / "examples"
 STEPS = 70
+KEEPING = "keep_workers=true,keep_alive_ttl=300"
 OBSERVER = """
 import json, os, runpy, signal, sys
 from rallypoint.worker import rounds
@@ -36,7 +39,7 @@ runpy.run_path(sys.argv.pop(1), run_name="__main__")
 
 
 def create_job(example, backend, nodes, *options, conf=""):
-    job = ScriptJob(backend, nodes, *options, conf=conf).runs("", "")
+    job = WarmJob(backend, nodes, *options, conf=conf).runs("", "")
     job.write("train.py", OBSERVER)
     job.command = [sys.executable, "train.py", str(EXAMPLES / example), f"--steps={STEPS}"]
     return job
@@ -61,7 +64,7 @@ def test_an_example_survives_two_kills_with_the_same_weights(example, repeated):
     undisturbed.start("A")
     undisturbed.ends(A=0)
 
-    job = create_job(example, "rallypoint-etcd3", "2", "--max-restarts=1", conf="keep_workers=true")
+    job = create_job(example, "rallypoint-etcd3", "2", "--max-restarts=1", conf=KEEPING)
     job.touch("kill-A-at-25"), job.touch("kill-C-at-50")
     job.start("A", conf="node_rank=0"), job.start("B")
     job.ends(A=-9)
@@ -85,7 +88,7 @@ def test_the_example_of_trainer_survives_a_kill_with_the_same_weights():
     undisturbed.start("A")
     undisturbed.ends(A=0)
 
-    job = create_job("train_survivors_trainer.py", "rallypoint-etcd3", "2", "--max-restarts=1", conf="keep_workers=on")
+    job = create_job("train_survivors_trainer.py", "rallypoint-etcd3", "2", "--max-restarts=1", conf=KEEPING)
     job.touch("kill-A-at-30")
     job.start("A", conf="node_rank=0"), job.start("B")
     job.ends(A=-9)

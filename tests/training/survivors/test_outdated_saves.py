@@ -24,14 +24,19 @@ def signal_worker(job, node):
     job.until(lambda: not is_alive(pid))
 
 
+def lose_peer(job, node):
+    """Wait until A waits for its next round."""
+    known = len(job.log("A"))
+    job.kill(node)
+    job.until(lambda: "rallypoint: waiting" in job.log("A")[known:].partition("keeping rank")[2])
+
+
 def with_kept_worker(before):
     job = SurvivingJob(C10D, "2", before=before)
     job.start("A")
     job.start("B")
     job.trains("AB")
-    job.kill("B")
-    job.says("A", "keeping rank")
-    job.until(lambda: "rallypoint: waiting" in job.log("A").partition("keeping rank")[2])
+    lose_peer(job, "B")
     return job
 
 
@@ -52,14 +57,6 @@ def test_a_standby_does_not_save_on_a_signal_and_is_replaced():
     assert not job.said("saved")
     job.goes_on("AC", lambda: job.kill("B"))
     job.finishes("AC")
-
-
-@pytest.mark.ci
-@isolated(400)
-def test_a_kept_worker_does_not_save_on_a_signal_between_two_rounds():
-    job = with_kept_worker(SAVES_ON_SIGNAL)
-    signal_worker(job, "A")
-    assert not job.said("saved")
 
 
 @pytest.mark.slow
@@ -136,11 +133,13 @@ def test_a_request_to_save_lapses_if_it_reaches_a_waiting_standby():
 
 @pytest.mark.ci
 @isolated(400)
-def test_a_kept_worker_whose_state_wins_serves_a_request_after_its_next_step():
-    job = with_kept_worker(SAVES_ON_REQUEST)
+def test_between_two_rounds_a_kept_worker_delays_a_request_to_save_and_ends_on_a_signal_without_saving():
+    job = with_kept_worker(f"{SAVES_ON_REQUEST}\n{SAVES_ON_SIGNAL}")
     os.kill(job.said("built", node="A")[0]["pid"], signal.SIGUSR1)
     workers = job.goes_on("AC", lambda: job.start("C"))
-    assert [(line["node"], line["step"]) for line in job.said("saved")] == [("A", workers[0]["step"] + 1)]
+    lose_peer(job, "C")
+    signal_worker(job, "A")
+    assert [(line["node"], line.get("step")) for line in job.said("saved")] == [("A", workers[0]["step"] + 1)]
 
 
 ENDS_IN_ADVANCE = f"""

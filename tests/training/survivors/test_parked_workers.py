@@ -166,6 +166,7 @@ def test_a_worker_has_no_more_descriptors_threads_or_memory_after_many_rounds_th
     monkeypatch.setenv("MALLOC_MMAP_THRESHOLD_", "65536")  # Freed tensors then go back to the system.
     job = SurvivingJob(C10D, "1", "--nproc-per-node=2", "--max-restarts=100")
     job.write("train.py", CHURN)
+    job.starts_cold = True  # The free memory that a fork inherits could hide a leak.
     job.start("A")
     for number in range(10, ROUNDS + 1, 10):
         job.says("A", f"round {number}:")

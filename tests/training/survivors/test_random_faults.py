@@ -23,7 +23,8 @@ SIGNALS = st.tuples(st.just("signal"), st.just(""), st.integers(0, 2))
 @isolated(900)
 def play(faults):
     """A fault hits one of at least two holders of the state, or the node that is getting it."""
-    job, names, members = SurvivingJob("rallypoint-etcd3", "1:3"), iter(string.ascii_uppercase), []
+    job = SurvivingJob("rallypoint-etcd3", "1:3", expects_silence=True)
+    names, members = iter(string.ascii_uppercase), []
     for place, fault, choice in faults:
         while len(members) < 2:  # They come one by one, because a node that joins before the first commit builds twice.
             members.append(next(names))

@@ -24,11 +24,13 @@ def started(backend, nnodes, nodes, *options, **more):
     return job
 
 
-@pytest.mark.slow
 @isolated(400)
 def test_a_job_without_checkpoints_survives_the_kills_of_both_its_first_nodes():
+    """The standby is a new interpreter, so it also imports torch in advance."""
     job = started(ETCD, "2", "AB", uses_ddp=True)
+    job.starts_cold = True
     job.add_standby("C")
+    job.starts_cold = False
     job.goes_on("BC", lambda: job.kill("A"))
     job.goes_on("CD", lambda: (job.kill("B"), job.start("D")))
     job.finishes("CD")
@@ -48,7 +50,7 @@ def talk():
 
 @isolated(400)
 def test_a_silent_node_frees_the_survivor_and_breaks_no_other_connection():
-    job = started(C10D, "2", "AB", before=OWN_CONNECTION)
+    job = started(C10D, "2", "AB", before=OWN_CONNECTION, expects_silence=True)
     job.order("A", "step", "connect()")
     job.add_standby("C")
     job.hears("obeys")
@@ -117,10 +119,14 @@ def test_nodes_join_and_leave_between_two_steps():
     assert not re.search("has left its round|has failed", "".join(map(job.log, "ABC")))
 
 
-@pytest.mark.parametrize(("victim", "fault"), [("A", KILL_NODE), ("D", SILENCE_NODE)], ids=["source", "receiver"])
+@pytest.mark.parametrize(
+    ("victim", "fault"),
+    [pytest.param("A", KILL_NODE, marks=pytest.mark.slow), ("D", SILENCE_NODE)],
+    ids=["source", "receiver"],
+)
 @isolated(400)
 def test_a_node_that_is_lost_during_the_copy_costs_no_step(victim, fault):
-    job = SurvivingJob(ETCD, "3")
+    job = SurvivingJob(ETCD, "3", expects_silence=fault == SILENCE_NODE)
     for rank, node in enumerate("ABC"):
         job.start(node, conf=f"node_rank={rank}")
     job.trains("ABC")
@@ -139,9 +145,9 @@ def test_a_node_that_is_lost_during_the_copy_costs_no_step(victim, fault):
 @isolated(400)
 def test_a_node_that_returns_from_an_old_round_does_not_override_a_later_one():
     """The later round has begun without any state, and so has fewer steps."""
-    job = started(ETCD, "1:2", "A")
+    job = started(ETCD, "1:2", "A", expects_silence=True)
     job.goes_on("AB", lambda: job.start("B"))
-    job.hears("step", 100, node="A")
+    job.hears("step", 50, node="A")
     job.goes_on("B", lambda: job.signal_node("A", signal.SIGSTOP))
     [fresh] = job.goes_on("B", lambda: job.order("B", "step", RAISE))
     job.order("B", "step", "sleep, time.sleep = time.sleep, lambda seconds: sleep(10 * seconds)")

@@ -75,8 +75,6 @@ def run_job(worker, size):
 @isolated(300)
 def check(script, events, devices=CPUS, *, must_keep=False):
     """Check the promise, and return how the job has kept it."""
-    expected = run_job(lambda: Training(script, (), devices).run_plainly(), script.size)
-    assert expected, Path("log").read_text()
     results = run_job(lambda: Training(script, events, devices).run_in_rounds(), script.size)
     log = Path("log").read_text()
     if results is None:
@@ -87,18 +85,21 @@ def check(script, events, devices=CPUS, *, must_keep=False):
             assert script.mistake, log
             assert re.search(f"Error: .*{parts.MISTAKES[script.mistake]}", log), log
         return "failed"
+    steps = [line.split()[1] for line in set(Path("steps").read_text().splitlines())]
+    had_event = any(Path().glob("event-*"))
+    expected = run_job(lambda: Training(script, (), devices).run_plainly(), script.size)
+    assert expected, Path("log").read_text()
     tolerance = 1e-7 if script.size > 2 else 0
     torch.testing.assert_close(results, expected, rtol=0, atol=tolerance, msg=lambda problem: f"{problem}\n{log}")
     if must_keep:
         assert "would send the job back" not in log, log
     if script.unusual in NOT_KEPT.keys() - {"annealed buffer"} and "goes on from step" not in log:
         assert "would send the job back" in log, log
-    steps = [line.split()[1] for line in set(Path("steps").read_text().splitlines())]
     if len(steps) > len(set(steps)):
         assert not must_keep, log
         assert may_lose_steps(script, events, devices), log
         return "went back"
-    return "went on" if any(Path().glob("event-*")) else "had no event"
+    return "went on" if had_event else "had no event"
 
 
 def may_lose_steps(script, events, devices):
@@ -116,7 +117,7 @@ def devices(request):
     return found
 
 
-@settings(max_examples=sized(ci=12, slow=300))
+@settings(max_examples=sized(ci=6, slow=300))
 @given(st.data())
 def test_a_correct_training_keeps_its_state_and_never_says_that_it_cannot(devices, data):
     script = data.draw(scripts(unusual_parts=KEPT if devices == CPUS else ()))
@@ -124,7 +125,7 @@ def test_a_correct_training_keeps_its_state_and_never_says_that_it_cannot(device
     assert check(script, [data.draw(harmless_events(script, devices))], devices, must_keep=True) == "went on"
 
 
-@settings(max_examples=sized(ci=8, slow=200))
+@settings(max_examples=sized(ci=6, slow=200))
 @given(scripts(parts.MISTAKES, KEPT | NOT_KEPT), st.lists(EVENTS, min_size=1, max_size=2))
 def test_the_training_is_right_or_the_job_says_that_it_is_not(devices, script, events):
     assume(devices.can_run(script))

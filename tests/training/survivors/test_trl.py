@@ -1,7 +1,6 @@
 """A Trainer is built anew around trained weights in each round, and still ends with the results of a plain one."""
 
 import copy
-import importlib
 import os
 from dataclasses import dataclass, field
 from functools import partial
@@ -142,9 +141,7 @@ def write_model_and_data():
 
 def prepare(folder):
     os.chdir(folder)
-    import_trainer()
-    for name in ("trl.trainer.sft_trainer", "trl.trainer.dpo_trainer", "transformers.models.llama.modeling_llama"):
-        importlib.import_module(name)
+    import_trainer("trl.trainer.sft_trainer", "trl.trainer.dpo_trainer", "transformers.models.llama.modeling_llama")
     assert ForkedJob(write_model_and_data, 1).run(), Path("log").read_text()
 
 
