@@ -130,9 +130,11 @@ def test_a_node_without_the_option_gets_the_state_from_one_that_has_it():
 
 ROUNDS = sized(ci=20, slow=100)
 CHURN = f"""
-import json, os
+import gc, json, os
 from rallypoint.worker import rounds
-import torch
+gc.disable()
+import torch, torch._dynamo
+gc.freeze(), gc.enable()  # Each round collects garbage, which would take long with the objects of these imports.
 
 model = torch.nn.Linear(500, 500)
 optimizer = torch.optim.AdamW(model.parameters())
