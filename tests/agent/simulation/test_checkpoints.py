@@ -14,8 +14,7 @@ from scripted_jobs import (
 )
 
 from rallypoint.model.agent.job.limits import DEFAULT_LIMITS
-from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, Outcome
-from rallypoint.tla.tools.agent.trace_job import parse_trace, validate_jobs
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 
 every_backend = pytest.mark.parametrize("backend", EVERY_BACKEND)
 
@@ -139,17 +138,3 @@ def test_workers_that_have_exited_on_the_signal_are_no_success_when_the_store_is
         cluster.inject(Fault(FaultKind.KILL, "A"))
         assert cluster.wait_until(lambda: "B" in cluster.exit_codes(), 60)
         assert (len(times), cluster.exit_codes()["B"], cluster.world.crashes) == (2, 1, [])
-
-
-@pytest.mark.ci
-def test_a_save_a_signal_and_a_fatal_exit_follow_the_specification():
-    with punctual_cluster(JobSpec(ETCD3, 2, 3, 1, conf={"fatal_exit_codes": "42"})) as cluster:
-        traces = cluster.record_traces()
-        join_during_save(cluster)
-        catch_signals(cluster, "AB")
-        cluster.inject(Fault(FaultKind.TERMINATE, "B"))
-        seconds_until_training(cluster, "AC")
-        worker_of(cluster, "C").end(Outcome.FAILED, 42)
-        assert cluster.wait_until(lambda: len(cluster.exit_codes()) == 3, 10)
-    validation = validate_jobs([[parse_trace(name, bytes(text)) for name, text in traces.items()]])
-    assert (validation.verdict, validation.problems) == ("holds", ())

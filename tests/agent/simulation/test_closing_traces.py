@@ -60,19 +60,7 @@ def test_the_model_rejects_a_member_that_forgets_its_round_when_it_closes_the_ru
         replay(run.rules, run.histories)
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize(
-    ("backend", "before_closing", "verdict"),
-    [*((backend, leave, "holds") for backend in PROTOCOLS), (C10D, forget_round, "violated")],
-)
-def test_tlc_validates_a_node_that_closes_the_run_without_its_round(backend, before_closing, verdict):
-    run = record_job(backend, before_closing)
-    [judgement] = judge_by_tlc([timeline(run.rules, run.histories)])
-    assert judgement.verdict == verdict, judgement
-
-
-@pytest.mark.ci
-def test_a_member_that_could_not_delete_its_lease_joins_again_without_it():
+def record_a_member_that_could_not_delete_its_lease():
     with punctual_cluster(JobSpec(ETCD, 2, 2, 3, {"last_call_timeout": "1"})) as cluster:
         traces = cluster.record_requests()
         start(cluster, "AB", standbys="C")
@@ -85,7 +73,13 @@ def test_a_member_that_could_not_delete_its_lease_joins_again_without_it():
         cluster.finish_training()
         assert cluster.wait_until(lambda: len(cluster.exit_codes()) == 3, 60)
         sources = [parse(Path(name), "\n".join(lines).encode()) for name, lines in traces]
-    run = Run(sources[0].rules, sources)
-    assert replay(run.rules, run.histories).requests > 0
-    [judgement] = judge_by_tlc([timeline(run.rules, run.histories)])
-    assert judgement.verdict == "holds", judgement
+    return Run(sources[0].rules, sources)
+
+
+@pytest.mark.ci
+def test_tlc_accepts_a_node_that_has_left_or_lost_its_lease_but_none_that_forgets_its_round():
+    runs = [record_job(backend, leave) for backend in PROTOCOLS]
+    runs += [record_a_member_that_could_not_delete_its_lease(), record_job(C10D, forget_round)]
+    assert replay(runs[3].rules, runs[3].histories).requests > 0
+    judgements = judge_by_tlc([timeline(run.rules, run.histories) for run in runs])
+    assert [judgement.verdict for judgement in judgements] == ["holds"] * 4 + ["violated"], judgements

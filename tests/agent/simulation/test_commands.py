@@ -18,7 +18,6 @@ from scripted_jobs import (
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation import SimulatedCluster
 from rallypoint.testing.simulation.loader import PACKAGE
-from rallypoint.tla.tools.agent.trace_job import parse_trace, validate_jobs
 
 every_backend = pytest.mark.parametrize("backend", EVERY_BACKEND)
 
@@ -395,16 +394,3 @@ def test_a_drain_of_a_host_that_is_gone_fails_although_no_round_can_form(fault):
 @pytest.mark.parametrize("seed", range(3))
 def test_a_command_survives_each_fault_at_any_stage(backend, kind, fault, seed):
     play_with_fault(backend, kind, fault, 0.1 + 0.5 * seed, seed)
-
-
-@pytest.mark.ci
-def test_commands_follow_the_specification():
-    with job(ETCD3, 2, 3) as cluster:
-        traces = cluster.record_traces()
-        start(cluster, "ABC", "ST")
-        catch_signals(cluster, "ABC")
-        for kind, node in ("drain", "T"), ("drain", "B"), ("restart", ""), ("drain", "A"), ("stop", ""):
-            Call(cluster, kind, node).succeeds()
-        assert_exits(cluster, "ABCST")
-    validation = validate_jobs([[parse_trace(name, bytes(text)) for name, text in traces.items()]])
-    assert (validation.verdict, validation.problems) == ("holds", ())

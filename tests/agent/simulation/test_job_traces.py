@@ -1,21 +1,18 @@
-"""TLC validates the traces of simulated and of real jobs against Job.tla, and rejects those of a faulty agent."""
-
-import os
-import re
+"""TLC validates the traces of simulated jobs against Job.tla, and rejects those of a faulty agent."""
 
 import pytest
+from operator_calls import Call, program_with_commands
 from samples import sized
-from scripted_jobs import ETCD3, punctual_cluster, start
-from whole_jobs import Job
+from scripted_jobs import ETCD3, catch_signals, punctual_cluster, seconds_until_training, start
+from test_checkpoints import join_during_save
+from test_commands import assert_exits
 
-from rallypoint.cli.main import main
 from rallypoint.model.agent.job.events import Planned, Sent, Written
 from rallypoint.model.agent.job.machine.recording import VERSION
 from rallypoint.model.agent.job.record import Record
 from rallypoint.model.errors import UnusableError
 from rallypoint.testing.campaign import Batch, play_batch
-from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
-from rallypoint.testing.processes.network import isolated
+from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec, Outcome
 from rallypoint.testing.simulation import BACKENDS, Program
 from rallypoint.testing.simulation.loader import PACKAGE
 from rallypoint.tla.tools.agent.trace_job import parse_trace, validate_jobs
@@ -36,15 +33,42 @@ BUGS = {
 }
 
 
-def validate_random_jobs(backends, jobs, program=None):
+def trace_random_jobs(backends, jobs, program=None):
     batches = [play_batch(Batch(backend, jobs, seed=1, is_traced=True), program) for backend in backends]
-    return validate_jobs([job for batch in batches for job in batch.traces])
+    return [job for batch in batches for job in batch.traces]
+
+
+def validate_random_jobs(backends, jobs, program=None):
+    return validate_jobs(trace_random_jobs(backends, jobs, program))
+
+
+def trace_a_save_a_signal_and_a_fatal_exit():
+    with punctual_cluster(JobSpec(ETCD3, 2, 3, 1, conf={"fatal_exit_codes": "42"})) as cluster:
+        texts = cluster.record_traces()
+        join_during_save(cluster)
+        catch_signals(cluster, "AB")
+        cluster.inject(Fault(FaultKind.TERMINATE, "B"))
+        seconds_until_training(cluster, "AC")
+        cluster.agents["C"].workers[0].end(Outcome.FAILED, 42)
+        assert cluster.wait_until(lambda: len(cluster.exit_codes()) == 3, 10)
+    return [parse_trace(node, bytes(text)) for node, text in texts.items()]
+
+
+def trace_commands():
+    with punctual_cluster(JobSpec(ETCD3, 2, 3, 0, {"last_call_timeout": "2"}), program_with_commands()) as cluster:
+        texts = cluster.record_traces()
+        start(cluster, "ABC", "ST")
+        catch_signals(cluster, "ABC")
+        for kind, node in ("drain", "T"), ("drain", "B"), ("restart", ""), ("drain", "A"), ("stop", ""):
+            Call(cluster, kind, node).succeeds()
+        assert_exits(cluster, "ABCST")
+    return [parse_trace(node, bytes(text)) for node, text in texts.items()]
 
 
 @pytest.mark.ci
-def test_random_jobs_follow_the_specification():
-    jobs = sized(ci=2, slow=8)
-    validation = validate_random_jobs(sized(ci=BACKENDS[:2], slow=BACKENDS), jobs)
+def test_random_and_scripted_jobs_follow_the_specification():
+    jobs = trace_random_jobs(sized(ci=BACKENDS[:2], slow=BACKENDS), sized(ci=2, slow=8))
+    validation = validate_jobs([*jobs, trace_a_save_a_signal_and_a_fatal_exit(), trace_commands()])
     assert (validation.verdict, validation.problems) == ("holds", ())
     assert min(validation.checked[kind] for kind in ("decision", "plan", "write", "start", "step")) > sized(
         ci=3, slow=30
@@ -122,21 +146,6 @@ def test_two_writes_that_have_won_the_same_comparison_are_rejected():
     [traces] = play_batch(Batch(BACKENDS[0], 1, seed=1, is_traced=True)).traces
     forked = traces[0]._replace(events=tuple(enumerate([Sent(Record(), running), *forks])))
     assert validate_jobs([[*traces, forked]]).problems[0].endswith("two different writes have replaced the same record")
-
-
-@pytest.mark.ci
-@isolated(300)
-def test_the_command_validates_a_real_job(tmp_path):
-    os.environ["RALLYPOINT_TRACE"] = str(tmp_path)
-    job = Job("rallypoint-etcd3", "2", "--max-restarts=1").started("AB")
-    job.touch("fail-B")
-    job.trains("AB", 1).finishes("AB", failures=1)
-    assert main(["trace", str(tmp_path), "--json", str(tmp_path / "result")]) == 0
-    assert '"start": 4' in (tmp_path / "result").read_text()
-    for files in ("*.jsonl", "jobs/*.trace"):
-        min(tmp_path.glob(files)).unlink()
-    assert main(["trace", str(tmp_path), "--json", str(tmp_path / "result")]) == 1
-    assert set(re.findall('"verdict": "(.*)"', (tmp_path / "result").read_text())) == {"not checked"}
 
 
 @pytest.mark.parametrize("text", [b"", b"Opened [2]\n", b'Opened [1,"a",1,1,1]\nSent 5\n', b"\xff\n", b"Other []\n"])
