@@ -63,19 +63,31 @@ class Witness(NamedTuple):
     name: str
     failed: Worker
     until: float
+    incident: Incident
 
 
 def witnesses_of_failures(history: History) -> Iterator[Witness]:
     for incident, before, _, until, after in reactions(history, FaultKind.FAIL_WORKER):
         failed = [each for each in before.workers if (each.ended_at, each.outcome) == (incident.time, Outcome.FAILED)]
         names = after.nodes if after else [name for name in before.nodes if history.nodes[name].exited_at < until]
-        yield from (Witness(name, worker, until) for worker in failed[:1] for name in names)
+        yield from (Witness(name, worker, until, incident) for worker in failed[:1] for name in names)
 
 
-@LOG_POLICIES.add("LogNamesTheFailure", witnesses_of_failures, when=simulated)
+@excuse("docs/guides/migration.md#which-node-is-blamed-for-a-failure")
+def killed_worker_ended_slowly(history: History, situation: Witness | Restart) -> bool:
+    """The log may say that the cause is unknown if the kernel takes longer to end a killed worker than a peer takes to
+    fail because of it. When the nodes compare their evidence, the killed worker's agent knows nothing yet.
+    """
+    processes, time = simulation_of(history).worker_processes(), situation.incident.time
+    failed = [each for each in processes if (each.record.ended_at, each.record.outcome) == (time, Outcome.FAILED)]
+    victims = [each for each in processes if each.record.outcome is Outcome.LOST_PEER]
+    return any((each.exit_code or 0) < 0 and time < peer.gone_at < each.gone_at for each in failed for peer in victims)
+
+
+@LOG_POLICIES.add("LogNamesTheFailure", witnesses_of_failures, unless=[killed_worker_ended_slowly], when=simulated)
 def log_names_the_failed_worker(history: History, witness: Witness) -> Iterator[str]:
     """Every member names the worker that failed."""
-    name, failed, until = witness
+    name, failed, until, _ = witness
     lines = history.log.find(Says.FAILURE, name, end_of(failed), until)
     if not any(Says.RANK.is_in(line.parts["details"], failed.rank) for line in lines):
         yield f"rank {failed.rank} has failed at {end_of(failed):.1f} s, and the log of {name} does not say so"
@@ -129,7 +141,7 @@ def node_left_while_it_joined_again(history: History, restart: Restart) -> bool:
     return restart.incident.fault.kind is FaultKind.TERMINATE and history.has_bench(restart.before)
 
 
-OTHER_CAUSES = store_was_lost, job_has_one_port, node_left_while_it_joined_again
+OTHER_CAUSES = store_was_lost, job_has_one_port, node_left_while_it_joined_again, killed_worker_ended_slowly
 
 
 @LOG_POLICIES.add("LogExplainsRestarts", witnessed_restarts, unless=OTHER_CAUSES, when=simulated_to_its_end, once=True)
