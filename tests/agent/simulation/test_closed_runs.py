@@ -90,7 +90,7 @@ def test_a_finished_node_of_a_closed_run_gives_up_on_a_lost_member(backend, kind
 
 
 @pytest.mark.parametrize("cut_after_s", slow_except([10, LIFETIME_S - 30], LIFETIME_S - 30))
-@pytest.mark.parametrize("backend", slow_except(BACKENDS, ETCD3))
+@pytest.mark.parametrize("backend", slow_except(BACKENDS, C10D))
 def test_a_finished_node_of_a_closed_run_waits_for_a_member_through_an_outage(backend, cut_after_s, monkeypatch):
     with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
         finish_a_in_a_closed_run(cluster, monkeypatch)

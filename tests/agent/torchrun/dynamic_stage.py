@@ -27,8 +27,6 @@ from rallypoint.testing.processes.network import PORT
 
 BACKENDS = ("rallypoint-c10d", "rallypoint-etcd-v2")
 PLAIN = {"rallypoint-c10d": "c10d", "rallypoint-etcd-v2": "etcd-v2"}
-STEADY = {"keep_alive_max_attempt": 60}
-"""Nobody counts as lost, however busy the machine is."""
 WORKERS_FAILED = ChildFailedError("train.py", {0: ProcessFailure(0, 1, 1, "/dev/null")})
 
 
@@ -43,10 +41,10 @@ class Stage:
         self.made: list[RendezvousHandler] = []
 
     def make(
-        self, address: str = "127.0.0.1", nodes: tuple[int, int] = (1, 2), **options: Any
+        self, address: str = "127.0.0.1", nodes: tuple[int, int] = (1, 1), **options: Any
     ) -> DynamicRendezvousHandler:
-        """Add a node, by default for --nnodes=1:2. A dead node is noticed after 4 s."""
-        options = {"join_timeout": 60, "keep_alive_interval": 1, "keep_alive_max_attempt": 4, **options}
+        """Add a node, which counts as lost only after three minutes."""
+        options = {"join_timeout": 90, "keep_alive_interval": 1, "keep_alive_max_attempt": 180, **options}
         handler = get_rendezvous_handler(
             RendezvousParameters(self.backend, self.endpoint, "job", *nodes, address, **options)
         )
@@ -80,30 +78,10 @@ def stage(backend: str) -> Iterator[Stage]:
         yield one
 
 
-def wait_for_another(seconds: float, *handlers: DynamicRendezvousHandler) -> None:
-    """Set how long a node waits for a second one. Two fill the round, so only a lone node waits that long."""
-    for handler in handlers:
-        handler._rdzv_impl._last_call_timeout = seconds
-
-
-def meet(*handlers: DynamicRendezvousHandler, others: int = 0) -> list[RendezvousInfo]:
-    """Let the handlers join at once. The round must consist of them and of ``others`` nodes of other processes."""
-    wait_for_another(1 if len(handlers) + others == 1 else 60, *handlers)
+def meet(*handlers: DynamicRendezvousHandler) -> list[RendezvousInfo]:
+    """Let the handlers join at once."""
     with ThreadPoolExecutor() as pool:
         return list(pool.map(lambda handler: handler.next_rendezvous(), handlers))
-
-
-def die(handler: DynamicRendezvousHandler) -> None:
-    """Stop the node's heartbeats, as a SIGKILL would."""
-    handler._rdzv_impl._driver.release()
-
-
-def overwrite(state: RendezvousBackend, text: bytes) -> bytes:
-    """Replace the shared state, although a heartbeat may come between the read and the write. Return what it held."""
-    while True:
-        before, token = state.get_state()
-        if state.set_state(text, token)[2]:
-            return before
 
 
 def end(handler: RendezvousHandler, error: BaseException | None = None) -> None:
