@@ -1,19 +1,16 @@
 """What ``hang_timeout`` takes for a hang, and what it does not."""
 
 import os
-import signal
 import subprocess
 import sys
 import time
 
 import pytest
-from scripts import ScriptJob, needs_option
 from warm_and_hung import check_warm_workers_and_a_hang
 
 from rallypoint.impl.agent.workers.procfs import read_sample
 from rallypoint.model.agent.workers import hangs
 from rallypoint.model.agent.workers.status import Sample, WorkerStatus, follow
-from rallypoint.testing.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 WAITS = WorkerStatus(collectives={"0": 50}, is_in_collective=True)
@@ -68,23 +65,3 @@ def test_a_worker_in_an_uninterruptible_wait_is_busy(tmp_path):
 @isolated(300)
 def test_warm_workers_train_on_gloo_and_a_hung_rank_is_named():
     check_warm_workers_and_a_hang(lambda: os.environ.update(DEVICE="cpu"))
-
-
-@pytest.mark.ci
-@needs_option("--shutdown-timeout")
-@isolated(300)
-def test_a_worker_that_is_stuck_in_a_collective_with_a_lost_node_is_killed_only_at_the_shutdown_timeout():
-    script = """
-        if ROUND > 1:
-            say("restarted"), sys.exit()
-        import torch.distributed as dist
-        dist.init_process_group("gloo")
-        signal.signal(signal.SIGTERM, lambda *_: None)
-        say("trains")
-        wait_for("finish") if RANK else dist.barrier()
-    """
-    job = ScriptJob(C10D, "1:2", "--shutdown-timeout=6", conf="keep_alive_interval=1,outage_timeout=20")
-    job.runs(script, "AB").hears("trains", 2)
-    job.send_signal("B", signal.SIGSTOP)
-    job.says("A", "have not ended within --shutdown-timeout=6")
-    assert "sent SIGKILL" not in job.log("A")

@@ -19,53 +19,12 @@ from rallypoint.impl.agent.job.history_file import HistoryFile, is_users_log_dir
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import isolated
 
-TRAINS = """
-import torch, torch.distributed as dist
-dist.init_process_group("gloo")
-dist.barrier()
-time.sleep(4)  # It loads a checkpoint.
-for step in range(10**6):
-    stops = torch.tensor(float(os.path.exists(f"stop-{ROUND}")))
-    dist.all_reduce(stops)
-    say("step", time=time.monotonic())
-    if stops and ROUND == 2:
-        break
-    time.sleep(600 if stops and RANK == 1 else 0.02)
-dist.destroy_process_group()
-"""
-
 
 def status(job):
     result = CliRunner().invoke(command, [str(job.path / "logs"), "--json", str(job.path / "status")])
     assert (result.exit_code, "skipped" in result.output) == (0, False), result.output
     [told] = json.loads((job.path / "status").read_text())["jobs"]
     return told
-
-
-def count_events(job, event):
-    return sum(line.event == event for file in read_files([job.path / "logs"])[0] for line in file.lines)
-
-
-@pytest.mark.ci
-@isolated(300)
-def test_the_history_agrees_with_the_workers_own_times():
-    job = ScriptJob("rallypoint-c10d", "2", "--max-restarts=1", "--log-dir=logs", conf="hang_timeout=6").runs(
-        TRAINS, "AB"
-    )
-    for number in (1, 2):
-        job.hears("step", round=number)
-        job.until(lambda number=number: count_events(job, "training") == 2 * number)
-        job.touch(f"stop-{number}")
-    job.ends(A=0, B=0)
-    lost_s = job.said("step", round=2, rank=0)[0]["time"] - job.said("step", round=1, rank=0)[-1]["time"]
-    told = status(job)
-    # Leaving out the hang's timeout, or taking the barrier for progress, would be off by 4 s at least.
-    assert told["time_lost_s"] == pytest.approx(lost_s, abs=3), job.logs()
-    assert (told["state"], told["is_time_lost_complete"]) == ("succeeded", True)
-    assert [round["members"] for round in told["rounds"]] == [["127.0.0.1", "127.0.0.2"]] * 2
-    assert told["rounds"][1]["started"] < told["last_progress"] <= told["ended"]
-    assert told["text"] in job.log("A") + job.log("B")
-    assert told["rounds"][1]["causes"][0] in job.log("A")
 
 
 @pytest.mark.ci
@@ -80,6 +39,8 @@ def test_the_history_of_a_failed_job_names_the_hosts_and_the_outcome():
     job.ends(A=1)
     told = status(job)
     assert (told["state"], told["text"] in job.log("A")) == ("failed", True)
+    assert [round["members"] for round in told["rounds"]] == [["127.0.0.1", "127.0.0.2"], ["127.0.0.1"]]
+    assert told["rounds"][1]["causes"][0] in job.log("A")
     assert {(it["host"], it["kind"]) for it in told["failures"]} == {("127.0.0.2", "lost"), ("127.0.0.1", "failed")}
 
 

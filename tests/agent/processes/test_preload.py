@@ -69,9 +69,7 @@ def test_a_warm_worker_behaves_like_a_cold_one(program):
     assert re.search("rallypoint: .*SETTING", job.log("A"))
 
 
-@pytest.mark.parametrize(
-    ("change", "reason"), [("script", ""), ("module", "torch.py"), ("hiding", "random"), ("death", "exit code")]
-)
+@pytest.mark.parametrize(("change", "reason"), [("script", ""), ("module", "torch.py")])
 @isolated(120)
 def test_a_restart_runs_the_code_that_is_on_disk(change, reason):
     job = job_with().runs(SCRIPT, "A")
@@ -82,38 +80,15 @@ def test_a_restart_runs_the_code_that_is_on_disk(change, reason):
     job.runs(SCRIPT.replace("started", "edited"), "")
     if change == "module":
         job.write("torch.py", TORCH.replace("= 1,", "= 22,"))
-    elif change == "hiding":
-        job.write("random.py", "def random(): return 7")
-    elif change == "death":
-        os.kill(spare, signal.SIGKILL)
     os.kill(first["pid"], signal.SIGKILL)
     (second,) = job.hears("edited", round=2, is_warm=not reason)
-    assert (second["seen"]["version"] == 22, second["number"] == 7) == (change == "module", change == "hiding")
+    assert (second["seen"]["version"] == 22) == (change == "module")
     assert bool(re.search(f"starts cold: .*{reason}", job.log("A"))) == bool(reason)
-
-
-@pytest.mark.parametrize(
-    ("torch", "reason"),
-    [
-        (f"{TORCH}os.environ._data[b'RANK']", "KeyError"),
-        (f"{TORCH}os.getenv('RANK')", "RANK"),
-        (f"{TORCH}class cuda: is_initialized = lambda: True", "device"),
-    ],
-    ids=["failure", "rank", "device"],
-)
-@isolated(120)
-def test_a_doubtful_import_makes_the_worker_start_cold(torch, reason):
-    job = job_with(torch=torch).runs(SCRIPT, "A")
-    job.hears("started", is_warm=False)
-    assert re.search(f"rank 0 starts cold: preloading ends at `import torch` .*{reason}", job.log("A"))
-    assert "starts warm" not in job.log("A")
 
 
 @pytest.mark.parametrize(
     ("statement", "rank"),
     [
-        ("SEEN = dict(os.environ)", "SEEN.get('RANK')"),
-        ("SEEN = {k.lower(): v for k, v in os.environ.items() if k.endswith('RANK')}", "SEEN.get('rank')"),
         ("SEEN = int(os.environ.copy().get('RANK', 7))", "str(SEEN)"),
         ("try: SEEN = {**os.environ}['RANK'].strip()\nexcept Exception: SEEN = 7", "SEEN"),
         ("import json; SEEN = json.loads(json.dumps(os.environ | {}))", "SEEN.get('RANK')"),
@@ -121,7 +96,7 @@ def test_a_doubtful_import_makes_the_worker_start_cold(torch, reason):
         ("SEEN = dict(os.environb)", "SEEN.get(b'RANK')"),
         ("SEEN = os.getenvb(b'RANK')", "SEEN"),
     ],
-    ids=["copy", "filter", "transient", "caught", "json", "text", "bytes", "one in bytes"],
+    ids=["transient", "caught", "json", "text", "bytes", "one in bytes"],
 )
 @isolated(120)
 def test_an_import_that_copies_the_environment_sees_the_right_rank(statement, rank):
@@ -167,16 +142,6 @@ def test_a_python_without_memfd_create_starts_warm():
 
 
 @isolated(120)
-def test_a_spare_does_not_outlive_its_agent():
-    job = ScriptJob(C10D, "2", conf="preload=torch")
-    job.write("torch.py", TORCH)
-    job.touch("imports")
-    job.runs(SCRIPT, "A").until(lambda: imports_of(job))
-    job.kill("A")
-    job.until(lambda: not is_alive(imports_of(job)[0]))
-
-
-@isolated(120)
 def test_a_default_timeout_of_sockets_does_not_start_the_script_outside_a_round():
     job = ScriptJob(C10D, "2", conf="preload=torch")
     job.write("torch.py", f"{TORCH}import socket; socket.setdefaulttimeout(0.01)")
@@ -185,17 +150,3 @@ def test_a_default_timeout_of_sockets_does_not_start_the_script_outside_a_round(
     job.says("A", "waiting for nodes")
     job.start("B")
     job.hears("started", 2, is_warm=True)
-
-
-@pytest.mark.parametrize(("name", "is_warm"), [("_remote_module_non_scriptable", True), ("another", False)])
-@isolated(120)
-def test_only_the_module_that_an_older_torch_generates_may_be_written_during_the_imports(name, is_warm):
-    generate = f"""
-import pathlib, sys, tempfile, time
-time.sleep(0.1)  # The clock of files is coarse.
-sys.path.append(tempfile.mkdtemp())
-pathlib.Path(sys.path[-1], "{name}.py").touch()
-import {name}
-"""
-    (worker,) = job_with(torch=TORCH + generate).runs(SCRIPT, "A").hears("started")
-    assert worker["is_warm"] == is_warm

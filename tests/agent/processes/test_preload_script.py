@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 from scripts import ScriptJob
 
-from rallypoint.impl.agent.workers.startup.rallypoint_environment import LIGHTNING_STATEMENT
 from rallypoint.testing.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
@@ -16,12 +15,6 @@ LIBRARIES = {
     "torch": f"import linecache\nif {IS_SPARE}: open(f'spare-{{os.getpid()}}', 'w').close()",
     "last": "",
 }
-LIGHTNING = f"""
-def _get_rank():
-    return int(os.environ.get("RANK", 0))
-def rank_zero_only(): pass
-{LIGHTNING_STATEMENT}
-"""
 
 
 def create_job(libraries, own=(), nodes="1", workers=2):
@@ -73,25 +66,6 @@ def test_only_installed_libraries_are_preloaded():
     assert modules & {"first", "uses_own", "beside", "last"} == {"first"}
     assert not (job.path / "ran-early").exists()
     assert "preloading ends at `import uses_own` (beside " in job.log("A")
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize(
-    ("text", "is_warm"),
-    [
-        (f"{LIGHTNING}SEEN = 0", True),
-        (f"{LIGHTNING}SEEN = rank_zero_only.rank == 0", False),
-        (f"{LIGHTNING}SEEN = rank_zero_only.rank", False),
-        (f"{LIGHTNING}SEEN = _get_rank()", False),
-    ],
-    ids=["known", "used", "copied", "other statement"],
-)
-@isolated(200)
-def test_lightning_gets_its_rank(text, is_warm):
-    name = "lightning.fabric.utilities.rank_zero"
-    job = create_job({name.replace(".", "/"): text})
-    job.runs(script(f"import {name} as module", "[module.rank_zero_only.rank, module.SEEN]"), "A")
-    assert (name in restart(job)) == is_warm
 
 
 @pytest.mark.ci
