@@ -212,7 +212,7 @@ class TorchrunJob:
         log = os.open(self.path / f"{node}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         os.dup2(log, 1)
         os.dup2(log, 2)
-        _undo_capturing()
+        undo_capturing()
         os.environ.update({**ENVIRONMENT, **variables, "TMPDIR": str(self.path)})
         tempfile.tempdir = None  # torchrun leaves a folder there.
         run()
@@ -239,7 +239,7 @@ class TorchrunJob:
             importlib.import_module(TORCHRUN).main(arguments)
 
 
-def _undo_capturing() -> None:
+def undo_capturing() -> None:
     """A test runner's streams and handlers would swallow the agent's log."""
     sys.stdout, sys.stderr = sys.__stdout__, sys.__stderr__
     for name in ("", "rallypoint"):

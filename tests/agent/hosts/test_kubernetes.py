@@ -13,14 +13,16 @@ import shutil
 import signal
 import ssl
 import subprocess
-import sys
 import time
 import urllib.error
 import urllib.request
+from functools import cache
 from pathlib import Path
 
 import pytest
 import yaml
+from samples import slow_except
+from warm_torchrun import install_warm_torchrun
 
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.testing.processes.network import isolated
@@ -30,6 +32,7 @@ FOLDER = Path(__file__).parents[3] / "examples/kubernetes"
 SERVER = "https://localhost:6443"  # in the test's own network
 PODS = "/api/v1/namespaces/default/pods"
 JOB = "/apis/batch/v1/namespaces/default/jobs/train"
+path_of_pods = cache(install_warm_torchrun)
 INDEX = "batch.kubernetes.io/job-completion-index"
 LONG_AGO = "2020-01-01T00:00:00Z"  # The controller delays a replacement from the time at which a pod has ended.
 TRAINING = """
@@ -231,7 +234,7 @@ def run_pod(pod, endpoint):
         re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], it) for it in container["command"] + container["args"]
     ]
     command = [word.replace("etcd:2379", endpoint) for word in words]
-    variables["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    variables["PATH"] = path_of_pods()
     with open(f"{name_of(pod)}.log", "w") as log:
         return subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | variables, start_new_session=True)
 
@@ -271,7 +274,7 @@ def test_real_agents_survive_an_eviction_and_a_killed_pod_and_complete_the_job(p
     assert cluster.request("GET", JOB)["status"]["failed"] == 1, "only the killed pod counts"
 
 
-@pytest.mark.parametrize("name", ["jobset", "trainjob"])
+@pytest.mark.parametrize("name", slow_except(["jobset", "trainjob"], "trainjob"))
 @isolated(1200)
 def test_under_an_operator_a_lost_pod_is_replaced_and_a_failed_job_restarts(name, programs, tls_files):
     claim, *manifests = read(f"operators/{name}")

@@ -3,7 +3,6 @@
 import os
 import socket
 import subprocess
-import sys
 import tempfile
 import threading
 from contextlib import suppress
@@ -11,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from separate_hosts import BRIDGE, create_hosts, on_hosts
+from warm_torchrun import install_warm_torchrun
 from whole_jobs import Job
 
 from rallypoint.testing.jobs.torchrun_job import C10D
@@ -53,13 +53,13 @@ LAUNCHERS = {
 @on_hosts
 def test_each_launcher_of_the_manual_gets_our_backend_and_the_right_ranks(launcher):
     os.chdir(tempfile.mkdtemp())
-    os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     Path("train.py").write_text(TRAINING)
     Path("tune").write_text(TUNE)
     hosts, (variables, line), nodes = create_hosts("b", "a"), LAUNCHERS[launcher], []
     for rank, host in enumerate(hosts):
         host.knows(f"{hosts[0].address} b train-node-0-0.train train-worker-0 train-master-0.train")
-        script = f"export {variables.format(rank=rank)}; {line} train.py 2>&1"
+        path = install_warm_torchrun(host.enter)
+        script = f"export PATH='{path}' {variables.format(rank=rank)}; {line} train.py 2>&1"
         nodes.append(subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, text=True, preexec_fn=host.enter))  # noqa: PLW1509
     for rank, node in enumerate(nodes):
         log = node.communicate(timeout=200)[0]

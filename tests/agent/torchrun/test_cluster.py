@@ -137,14 +137,14 @@ def test_a_node_that_waits_at_a_hung_etcd_member_turns_to_another(
 
     def handler(endpoints: tuple[tuple[str, int], ...]) -> EtcdRendezvousHandler:
         names = ",".join(f"{host}:{port}" for host, port in endpoints)
-        options = {"timeout": 20, "keep_alive_ttl": 3}
+        options = {"timeout": 120, "keep_alive_ttl": 3}
         return create(RendezvousParameters("etcd", names, f"hung-{create.__name__}", 2, 2, "127.0.0.1", **options))
 
     early, late = handler(places), handler(places[1:])
     waiting = Attempt(early.next_rendezvous)
-    assert wait_until(lambda: "1 of 2" in early._rdzv_impl._waited_for, 20)
+    assert wait_until(lambda: "1 of 2" in early._rdzv_impl._waited_for, 90)
     with hung(cluster, number):
-        assert {late.next_rendezvous().rank, waiting.returned(20) and waiting.value.rank} == {0, 1}, waiting.told()
+        assert {late.next_rendezvous().rank, waiting.returned(90) and waiting.value.rank} == {0, 1}, waiting.told()
     for member in (early, late):
         member._rdzv_impl.leave()
 

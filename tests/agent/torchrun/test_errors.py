@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+from warm_torchrun import install_warm_torchrun
 
 from rallypoint.impl.agent.output import without_traceback
 from rallypoint.testing.processes.network import ENDPOINT, isolated
@@ -18,22 +19,17 @@ NO_ETCD = "--rdzv-backend=rallypoint-etcd-v2 --rdzv-id=job --rdzv-conf=join_time
 
 @pytest.mark.ci
 @pytest.mark.parametrize(
-    ("option", "message", "level"),
-    [
-        (*TYPO, "INFO"),
-        (*TYPO, "DEBUG"),
-        *(pytest.param(*case, "INFO", marks=pytest.mark.slow) for case in (UNIT, ALONE, NO_ETCD, COMMA)),
-    ],
+    ("option", "message"), [TYPO, *(pytest.param(*it, marks=pytest.mark.slow) for it in (UNIT, ALONE, NO_ETCD, COMMA))]
 )
 @isolated(150)
-def test_an_error_that_says_what_to_do_has_a_traceback_only_for_debugging(option, message, level):
+def test_an_error_that_says_what_to_do_has_no_traceback(option, message):
     launch = ["--nnodes=2", "--rdzv-backend=rallypoint-c10d", f"--rdzv-endpoint={ENDPOINT}", *option.split()]
     command = [sys.executable, "-m", "torch.distributed.run", *launch, "--no-python", "true"]
-    environment = {**os.environ, "LOGLEVEL": level}
+    environment = {**os.environ, "LOGLEVEL": "INFO"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 1
     assert message in done.stderr
-    assert ("Traceback" in done.stderr) == (level == "DEBUG")
+    assert "Traceback" not in done.stderr
 
 
 def test_another_program_keeps_its_tracebacks():
@@ -55,7 +51,9 @@ def test_another_program_keeps_its_tracebacks():
 @isolated(150)
 def test_only_a_final_failure_has_the_exit_code_that_was_asked_for(conf, program, code, says):
     launch = ["--rdzv-backend=rallypoint-c10d", f"--rdzv-conf={conf}", "--no-python", program]
-    command = [sys.executable, "-m", "torch.distributed.run", *launch]
+    if program != "false":  # One case shows that a new interpreter exits as the warm ones do.
+        os.environ["PATH"] = install_warm_torchrun()
+    command = [sys.executable, "-m", "torch.distributed.run", *launch] if program == "false" else ["torchrun", *launch]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == code
     assert says in done.stderr

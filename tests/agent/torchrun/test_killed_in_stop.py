@@ -3,35 +3,24 @@
 import signal
 import subprocess
 import sys
-import tempfile
-from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 from samples import slow_except
+from scripts import ScriptJob
 
 from rallypoint.impl.agent.workers.fencing import await_orphaned_guards
-from rallypoint.testing.processes.child import wait_until
-from rallypoint.testing.processes.network import ENDPOINT, isolated
+from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
 
 SCRIPT = """
-import os, signal, sys, time
-def say(word):
-    with open("events", "a") as events:
-        print(word, file=events)
 def save(*_):
-    say("saving")
-    while not os.path.exists("disk is done"):
-        time.sleep(0.01)
-    say("saved")
-    sys.exit()
+    say("saving"), wait_for("disk is done"), open("saved", "w").close(), sys.exit()
 signal.signal(signal.SIGINT, save)
-is_first = not os.path.getsize("events")
 def train():
-    say("started")
-    time.sleep(120 * is_first)
+    say("started", has_save=os.path.exists("saved"))
+    time.sleep(300 * (os.environ["JOB_NODE"] == "A"))
 """
 TRAINING = {
     "off": "train()",
@@ -62,32 +51,16 @@ open(0).read()
 @pytest.mark.parametrize("keep_workers", slow_except(list(TRAINING), "on"))
 @isolated(240)
 def test_the_save_is_completed_and_a_new_agent_starts_its_worker_only_then(keep_workers):
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # An agent leaves an ignored signal alone.
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        (folder / "train.py").write_text(SCRIPT + TRAINING[keep_workers])
-        events, log = folder / "events", folder / "log"
-        events.touch()
-        output = stack.enter_context(log.open("a"))
-
-        def start_agent():
-            launch = ["--rdzv-backend=rallypoint-c10d", f"--rdzv-endpoint={ENDPOINT}", "--rdzv-id=job"]
-            launch += [f"--rdzv-conf=keep_workers={keep_workers}", "train.py"]
-            command = [sys.executable, "-m", "torch.distributed.run", *launch]
-            agent = stack.enter_context(subprocess.Popen(command, cwd=folder, stderr=output))
-            stack.callback(agent.kill)
-            return agent
-
-        first = start_agent()
-        assert wait_until(lambda: "started" in events.read_text(), 90), log.read_text()
-        first.send_signal(signal.SIGINT)
-        assert wait_until(lambda: "saving" in events.read_text(), 30), log.read_text()
-        first.kill()
-        second = start_agent()
-        assert wait_until(lambda: "dead agent" in log.read_text() or second.poll() is not None, 90), log.read_text()
-        (folder / "disk is done").touch()
-        assert second.wait(60) == 0, log.read_text()
-        assert events.read_text().split() == ["started", "saving", "saved", "started"], log.read_text()
+    job = ScriptJob(C10D, "1", conf=f"keep_workers={keep_workers}").runs(SCRIPT + TRAINING[keep_workers], "A")
+    job.hears("started")
+    job.send_signal("A", signal.SIGINT)
+    job.hears("saving")
+    job.kill_agent("A")
+    job.start("A2")
+    job.until(lambda: "dead agent" in job.log("A2") or "A2" in job.exit_codes())
+    job.touch("disk is done")
+    job.ends(A2=0)
+    assert [line["has_save"] for line in job.said("started")] == [False, True], job.logs()
 
 
 def test_a_living_agent_in_a_container_is_not_taken_for_dead():
