@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rallypoint.testing.cluster import FaultKind, LogLine, Outcome, Worker
 from rallypoint.testing.invariants import limits
@@ -74,7 +74,7 @@ def witnesses_of_failures(history: History) -> Iterator[Witness]:
 
 
 @excuse("docs/guides/migration.md#which-node-is-blamed-for-a-failure")
-def killed_worker_ended_slowly(history: History, situation: Witness | Restart) -> bool:
+def killed_worker_ended_slowly(history: History, situation: Any) -> bool:
     """The log may say that the cause is unknown if the kernel takes longer to end a killed worker than a peer takes to
     fail because of it. When the nodes compare their evidence, the killed worker's agent knows nothing yet.
     """
