@@ -53,11 +53,17 @@ class Calls(NamedTuple):
     """Whether the join that runs has been told to give up."""
     epoch: int = 0
     admitted: Hashable | None = None
-    """The id of the join whose round the node is a member of, until it begins another turn or sees the run closed."""
+    """The id of the join whose round the node is a member of, until it begins another turn."""
+    has_seen_closed: bool = False
+    """Whether that member has seen the run closed. It keeps its place, but its shutdown has nothing to close."""
     has_joined: bool | None = None
     """Whether the last join has succeeded. It is None before the first one."""
     has_left: bool = False
     is_shut_down: bool = False
+
+    @property
+    def is_member(self) -> bool:
+        return self.admitted is not None and not self.has_seen_closed
 
     @property
     def has_departed(self) -> bool:
@@ -77,7 +83,7 @@ class Abandoned(NamedTuple):
 
     call: Call
     withdrawal: Call
-    """It is answered when nothing is left of that call."""
+    """It is answered when that call can no longer keep the node in the run."""
 
 
 class Finished(NamedTuple):
@@ -180,14 +186,14 @@ def _depart(calls: Calls, call: Call) -> Step:
 
 
 def _on_abandon(calls: Calls, call: Call, withdrawal: Call) -> Step:
-    running, waiting = calls.turns[:1], calls.turns[1:]
-    if call in running:
-        calls = calls._replace(turns=(call, withdrawal, *waiting), is_interrupted=call.kind is Kind.JOIN)
-        return calls, [Interrupt(call)]
+    is_running = call in calls.turns[:1]
+    if is_running or (call in calls.turns and call.kind in DEPARTURES):  # A departure keeps its turn.
+        behind = calls.turns.index(call) + 1
+        turns = (*calls.turns[:behind], withdrawal, *calls.turns[behind:])
+        calls = calls._replace(turns=turns, is_interrupted=calls.is_interrupted or call.kind is Kind.JOIN)
+        return calls, [Interrupt(call)] if is_running else []
     if call.id == calls.admitted:
         return _queue(calls, withdrawal)
-    if call in waiting and call.kind in DEPARTURES:  # It still gets its turn.
-        return calls, [Answer(withdrawal)]
     calls = calls._replace(turns=tuple(turn for turn in calls.turns if turn != call))
     return calls, [Interrupt(call), Answer(withdrawal)]
 
@@ -201,8 +207,8 @@ def _begin_turn(calls: Calls) -> Step:
     if not calls.turns:
         return calls, []
     is_new = calls.has_joined is None and not calls.has_left
-    start = Start(calls.turns[0], calls.epoch + 1, calls.admitted is not None, is_new, calls.has_left)
-    return calls._replace(epoch=start.epoch, admitted=None), [start]
+    start = Start(calls.turns[0], calls.epoch + 1, calls.is_member, is_new, calls.has_left)
+    return calls._replace(epoch=start.epoch, admitted=None, has_seen_closed=False), [start]
 
 
 def _end_turn(calls: Calls, event: Finished) -> Step:
@@ -218,6 +224,6 @@ def _end_turn(calls: Calls, event: Finished) -> Step:
 def _on_reply(calls: Calls, event: Finished) -> Step:
     if event.epoch != calls.epoch:
         return (calls, [Answer(event.call)]) if event.call.kind is Kind.CLOSE else _on_call(calls, event.call)
-    if event.saw_closed and calls.admitted is not None:
-        return calls._replace(admitted=None), [Adopt(event.call), Answer(event.call)]
+    if event.saw_closed and calls.is_member:
+        return calls._replace(has_seen_closed=True), [Adopt(event.call), Answer(event.call)]
     return calls, [Answer(event.call)]

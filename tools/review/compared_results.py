@@ -32,6 +32,7 @@ NO_RESULTS: Mapping[str, Mapping[str, str]] = {
     },
     "register": {},
     "store": {"find_outdated": "It chooses which of several keys are read again. TLA+ allows any call at any time."},
+    "calls": {},
 }
 """For each model, the functions and whole files that need no comparison, with the reason."""
 

@@ -7,6 +7,7 @@ from types import ModuleType
 from rallypoint.cli.protocols import (
     ClientText,
     ModelText,
+    calls,
     dynamic,
     etcd,
     etcd3,
@@ -41,6 +42,7 @@ _CLIENT_TEXTS: dict[str, ClientText] = {"register": register, "store": store}
 _MODEL_TEXTS: dict[str, ModelText] = {
     **_RUN_TEXTS,
     **_CLIENT_TEXTS,
+    "calls": _WithoutRequests(calls),
     "job": _WithoutRequests(job),
     "lifetime": _WithoutRequests(lifetime),
     "handover": _WithoutRequests(handover),
