@@ -23,6 +23,7 @@ _PROTOCOLS = {
     "impl/server/": (),
     "impl/training/": (),
     "impl/": (*_ON_ETCD, "job"),
+    "model/calls/machine.py": (*_ON_ETCD, "job"),
     "model/agent/job/": ("job",),
     "model/agent/workers/": ("job",),
 }
