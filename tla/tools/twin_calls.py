@@ -40,7 +40,7 @@ def tla_state(config: Config, state: State) -> tla.State:
 def _machine(calls: Calls) -> tla.Value:
     return tla.canonical(
         {
-            "turns": [{"kind": turn.kind.value, "id": turn.id} for turn in calls.turns],
+            "turns": tla.canonical([{"kind": turn.kind.value, "id": turn.id} for turn in calls.turns]),
             "interrupted": calls.is_interrupted,
             "epoch": calls.epoch,
             "admitted": calls.admitted or 0,
