@@ -7,7 +7,7 @@ All but ``agent/`` and ``training/`` is the reference. The four modules marked *
     etcd_store.py *, store/         ``torch.distributed.Store`` on etcd, and its requests on each API
     etcd_server.py *, server/       start and supervise an etcd
     dynamic_rendezvous.py           the handlers of the dynamic protocol
-    core/                           the handler, the driver's loop, options and addresses; knows no protocol
+    core/                           the handler, the owner of its calls, the driver's loop and options; no protocol
     etcd/, etcd3/, dynamic/         one protocol each, with ``rendezvous.py``, ``client.py`` and ``trace.py``
     transport/                      clients of etcd and TCPStore
 """

@@ -25,7 +25,7 @@ from rallypoint.model.calls import machine
 from rallypoint.model.calls.machine import Abandoned, Adopt, Answer, Call, Called, Finished, Kind, Refuse, Start
 
 WAKE_INTERVAL_S = 1.0  # A signal that comes just before a wait is handled only when that ends.
-WITHDRAWAL_WAIT_S = 3.0  # After that time, the withdrawal of an abandoned call goes on without its caller.
+WITHDRAWAL_WAIT_S = 2.5  # After that time, the withdrawal of an abandoned call goes on without its caller.
 
 _T = TypeVar("_T")
 _of_thread = threading.local()
