@@ -2,41 +2,22 @@
 
 from __future__ import annotations
 
-import json
-from collections import Counter
-from pathlib import Path
-
 import pytest
 
-DURATIONS_FILE = Path(__file__).parents[1] / "durations.json"
-"""The seconds of each file, in the runs "quick" and "ci". Only their order matters."""
-UNKNOWN_FILE_S = {"quick": 10, "ci": 200}
-"""A new file starts early, because it may be a long one."""
+LONGEST_FIRST = ("stateful", "tools/defects", "tla", "npu", "training", "agent", "rendezvous", "tools")
+"""The folders of tests/ that have long files. All others follow."""
 
 
-def file_of(node_id: str) -> str:
-    return node_id.partition("::")[0]
+def sort_longest_first(items: list[pytest.Item]) -> None:
+    """The property test and the files with a test marked ``ci`` come first, and the short ones fill the end."""
+    with_long_test = {item.path for item in items if item.get_closest_marker("ci")}
 
+    def rank(item: pytest.Item) -> tuple[bool, int]:
+        places = (place for place, folder in enumerate(LONGEST_FIRST) if item.nodeid.startswith(f"tests/{folder}/"))
+        place = next(places, len(LONGEST_FIRST))
+        return place > 0 and item.path not in with_long_test, place
 
-def sort_longest_first(items: list[pytest.Item], run: str) -> None:
-    seconds = json.loads(DURATIONS_FILE.read_text())[run]
-    items.sort(key=lambda item: -seconds.get(file_of(item.nodeid), UNKNOWN_FILE_S[run]))
-
-
-class DurationRecorder:
-    """Replaces the stored durations of this kind of run."""
-
-    def __init__(self, run: str) -> None:
-        self._run = run
-        self._seconds: Counter[str] = Counter()
-
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        self._seconds[file_of(report.nodeid)] += report.duration
-
-    def pytest_sessionfinish(self) -> None:
-        stored = json.loads(DURATIONS_FILE.read_text())
-        stored[self._run] = {file: round(seconds) for file, seconds in sorted(self._seconds.items())}
-        DURATIONS_FILE.write_text(json.dumps(stored, indent=1) + "\n")
+    items.sort(key=rank)
 
 
 class FailurePrinter:

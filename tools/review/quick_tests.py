@@ -51,8 +51,8 @@ class Batch:
     """The change names these tests, so one that is skipped counts as not checked."""
     required: bool = False
     """So does one that the selection leaves out."""
-    is_spare: bool = False
-    """It runs only if a changed line is still unexecuted."""
+    may_be_unrelated: bool = False
+    """Nothing ties these files to the change, so the report does not recommend their longer tests."""
     options: Sequence[str] = ()
     kind: str = "tests"
 
@@ -96,7 +96,7 @@ class _Runner:
                 self._results.add(row)
 
     def run(self, batch: Batch) -> None:
-        if self._should_stop() or (batch.is_spare and not self._results.execution.unexecuted):
+        if self._should_stop():
             return
         passed: dict[str, Row] = {}
         others: dict[str, Row] = {}
@@ -124,7 +124,7 @@ class _Runner:
         elif batch.required:
             for test in (test for test in batch.tests if test not in self.started):
                 self._add(Row(batch.kind, test, "", NOT_CHECKED, detail="it has changed, but it is slow; add `--all`"))
-        elif not batch.is_spare:
+        elif not batch.may_be_unrelated:
             self.longer.update(batch.tests)
 
     def _run_or_recall(self, batch: Batch, on_result: Callable[[str, str, str], None]) -> tuple[int | None, str]:

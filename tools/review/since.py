@@ -7,8 +7,8 @@ The checks run in this order, and the first failure ends them:
 2. The models of the changed protocols search their configurations of up to 500 states.
 3. The generated files must be up to date.
 4. If a property has changed, each case of each premise must be reached.
-5. The proofs and the tests start, and run in the background: the quick tests that execute the changed code, and a few
-   simulated examples of the stateful tests.
+5. The proofs and the tests start, and run in the background: the quick tests, those nearest to the change first, and a
+   few simulated examples of the stateful tests.
 6. A changed model takes random walks with many nodes, and is searched for liveness with each new constant.
 7. The models search their other configurations, the small long ones for liveness, and a few for each edited clause.
 8. Today's steps must keep the promises of the base revision. All broken ones are reported.
@@ -41,8 +41,7 @@ from rallypoint.spec.protocols import MODELLED
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla import find_files
 from rallypoint.tla.tools.manifest import Config, load_manifest
-from tools.review import beyond, call_map, generated, graphs, options, promises, proofs, requirements, traces, withdrawn
-from tools.review.call_map import CallMap
+from tools.review import beyond, generated, graphs, options, promises, proofs, requirements, traces, withdrawn
 from tools.review.cautions import check_warnings, value_warnings
 from tools.review.changes import (
     REVIEWED_FOLDERS,
@@ -57,7 +56,7 @@ from tools.review.changes import (
     list_files,
     unpack,
 )
-from tools.review.chosen_tests import choose_tests, divide, executing_files, spare_batches
+from tools.review.chosen_tests import FILES_PER_BATCH, choose_tests, nearest_files
 from tools.review.drivers import live_protocols
 from tools.review.execution import Execution
 from tools.review.impact import (
@@ -77,7 +76,6 @@ from tools.review.plan import Plan, make_plan
 from tools.review.quick_tests import AS_IN_CI, QUICK, Batch, measure_subprocesses, testing
 from tools.review.results import Results
 
-MAX_OUTDATED_SHARE = 0.2
 READ_BY_THE_REVIEW = ("*.py", "*.tla", "*.md", "manifest*.toml", "spec/clauses.toml")
 COVERAGE = "coverage"
 """The kind of the rows that name changed code which no check has executed."""
@@ -156,15 +154,10 @@ def review_since(
             for constant in review.new_constants:
                 beyond.report_unset(constant, results)
             options.report_unset(changes, review.new_constants, results)
-            calls = CallMap(old_root)
-            _report_age(calls, review)
-            batches = _choose_batches(review, calls, _tests_of(known) - _tests_of(old_clauses), everything=everything)
+            batches = _choose_batches(review, _tests_of(known) - _tests_of(old_clauses), everything=everything)
             plans = [make_plan(impact, everything=everything) for impact in impacts]
             _run_checks(review, plans, batches, old_root, on_progress)
-            _measure_remaining_lines(review, calls, batches if everything else [], on_progress)
-            if results.execution.unexecuted and results.execution.can_measure:
-                with testing(spare_batches(calls, batches), results):
-                    on_progress("looking for a test that executes the remaining lines")
+            _measure_remaining_lines(review, batches if everything else [], on_progress)
     if results.has_failed:
         results.skip("changed code", COVERAGE, "the remaining checks", graphs.AFTER_FAILURE)
     else:
@@ -197,21 +190,11 @@ def _report_withdrawn(review: ChangeReview) -> None:
         review.results.add_weakening(weakening, "proofs")
 
 
-def _report_age(calls: CallMap, review: ChangeReview) -> None:
-    if calls.outdated and not all(change.is_tla for change in review.changes):
-        notes = review.warnings if calls.outdated_share > MAX_OUTDATED_SHARE else review.results.left_out
-        notes.append(
-            f"{len(calls.outdated)} files have changed since `{call_map.FILE}` was recorded, so further tests may "
-            f"execute this change by now. `{call_map.RECORD}` renews it."
-        )
-
-
-def _choose_batches(review: ChangeReview, calls: CallMap, newly_named: set[str], *, everything: bool) -> list[Batch]:
+def _choose_batches(review: ChangeReview, newly_named: set[str], *, everything: bool) -> list[Batch]:
     concerned = _tests_of(clause for found in review.clauses.values() for clause in found)
     return choose_tests(
         review.changes,
         review.files,
-        calls,
         of_clauses=concerned | newly_named,
         of_edited_clauses=_tests_of(edited.clause for edited in review.edited_clauses),
         edited=review.edited_tests,
@@ -308,13 +291,13 @@ def _compare_first(plan: Plan, results: Results, on_progress: Callable[[str], No
 
 
 def _measure_remaining_lines(
-    review: ChangeReview, calls: CallMap, further: Sequence[Batch], on_progress: Callable[[str], None]
+    review: ChangeReview, further: Sequence[Batch], on_progress: Callable[[str], None]
 ) -> None:
-    """Look for the unexecuted lines in the programs that the edited and the most telling tests start."""
+    """Look for the unexecuted lines in the programs that the edited and the nearest tests start."""
     results = review.results
     changes = [change for change in review.changes if change.file in results.execution.unexecuted]
-    telling = [Batch(files, QUICK) for files in divide(executing_files(changes, calls))[:1]]
-    for batch in (Batch(review.edited_tests, AS_IN_CI), *telling, *further):
+    nearest = Batch(nearest_files(changes)[:FILES_PER_BATCH], QUICK)
+    for batch in (Batch(review.edited_tests, AS_IN_CI), nearest, *further):
         if batch.tests and results.execution.unexecuted and results.execution.can_measure and not results.has_failed:
             on_progress("measuring the programs that the tests start")
             measure_subprocesses(batch, results)

@@ -14,95 +14,27 @@ from rallypoint.spec.protocols import MODELLED, PROTOCOLS
 from rallypoint.spec.sources import ROOT
 from rallypoint.testing.handlers.machines import EtcdMachine
 from rallypoint.tla.tools.manifest import load_manifest, select
-from tools import record_calls
-from tools.review import beyond, call_map, cautions, changes, chosen_tests, options, requirements, traces
+from tools.review import beyond, cautions, changes, chosen_tests, options, requirements, traces
 from tools.review.drivers import live_protocols
 from tools.review.impact import Impact, find_impacts
 from tools.review.results import Results
 
-FILES = {
-    "impl/a/one.py": "LIMIT = 1\nTWICE = 2 * LIMIT\ndef first(): pass\ndef second(): pass\n",
-    "impl/a/idle.py": "def idle(): pass\n",
-    "impl/b/reader.py": "from rallypoint.impl.a.one import TWICE\ndef read(): return TWICE\ndef other(): pass\n",
-}
-CALLERS = {
-    ("impl/a/one.py", "first"): {"first"},
-    ("impl/a/one.py", "second"): {"second"},
-    ("impl/a/idle.py", "idle"): set(),
-    ("impl/b/reader.py", "read"): {"read"},
-    ("impl/b/reader.py", "other"): {"other"},
-}
 
-
-def change_of(file, name):
+def chosen_for(file, name):
     definition = definitions_in(file)[name]
-    return changes.Change(file, name, definition, definition)
+    batches = chosen_tests.choose_tests([changes.Change(file, name, definition, definition)], [file])
+    return [test for batch in batches for test in batch.tests]
 
 
-@pytest.fixture
-def recorded(tmp_path, monkeypatch):
-    for file, text in FILES.items():
-        (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / file).write_text(text)
-    (tmp_path / "tests").mkdir()
-    record = call_map.to_text(tmp_path, ["first", "second", "read", "other"], list(FILES), CALLERS)
-    (tmp_path / call_map.FILE).write_text(record)
-    monkeypatch.setattr(call_map, "ROOT", tmp_path)
-    monkeypatch.setattr(call_map, "definitions_in", lambda file: parse_definitions(file, FILES[file]))
-    return tmp_path
+def test_changed_python_runs_each_test_file_once_and_the_nearest_first():
+    chosen = chosen_for("model/explorer.py", "Explorer.explore")
+    assert sorted(chosen) == sorted(str(file.relative_to(ROOT)) for file in ROOT.glob("tests/**/test_*.py"))
+    assert chosen.index("tests/model/test_explorer.py") < chosen.index("tests/model/test_limits.py")
+    assert chosen[0].startswith("tests/model/")
 
 
-def chosen_for(root, file, text):
-    [definition] = parse_definitions(file, text).values()
-    return call_map.CallMap(root).tests_of(changes.Change(file, definition.name, definition, None))
-
-
-@pytest.mark.parametrize(
-    ("file", "text", "tests"),
-    [
-        ("impl/a/one.py", "def first(): pass", {"first"}),
-        ("impl/a/one.py", "def new(): pass", {"first", "second"}),
-        ("impl/a/one.py", "import os", {"first", "second"}),
-        ("impl/a/one.py", "LIMIT = 1", {"first", "second", "read"}),
-        ("impl/a/idle.py", "def idle(): pass", {"first", "second"}),
-        ("impl/b/new.py", "def new(): pass", {"read", "other"}),
-    ],
-)
-def test_what_the_record_does_not_know_gets_more_tests(recorded, file, text, tests):
-    assert chosen_for(recorded, file, text) == tests
-
-
-def test_a_file_that_has_changed_since_the_recording_is_reported_and_counts_as_a_whole(recorded):
-    (recorded / "impl/a/one.py").write_text("def first(): pass\ndef second(): first()\n")
-    assert call_map.CallMap(recorded).outdated == {"impl/a/one.py"}
-    assert chosen_for(recorded, "impl/a/one.py", "def first(): pass") == {"first", "second"}
-
-
-def test_a_call_is_recorded_in_a_program_that_is_killed(tmp_path):
-    text = '"About."\nfrom __future__ import annotations\nclass A:\n  def used(self): "Text."\n  def idle(self): pass\n'
-    (tmp_path / "lazy.py").write_text(text)
-    functions = record_calls.add_probes(tmp_path, ["lazy.py"], tmp_path / "probes")
-    program = "import os, lazy; assert lazy.A.used.__doc__; lazy.A().used(); os.kill(os.getpid(), 9)"
-    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=60, check=False)
-    called = dict(zip(functions, (tmp_path / "probes").read_bytes(), strict=True))
-    assert called == {("lazy.py", "A.used"): 1, ("lazy.py", "A.idle"): 0}
-
-
-def test_the_recorded_callers_and_new_test_files_run_and_an_old_record_keeps_the_others_ready(tmp_path, monkeypatch):
-    change, files = change_of("model/register/operation.py", "_ended"), chosen_tests._test_files()
-    new, caller, edited, *others = (file for file in files if file.startswith("tests/tools/"))
-    known = [file for file in files if file != new]
-    (tmp_path / "calls.json").write_text(
-        call_map.to_text(ROOT, known, [change.file], {(change.file, "_ended"): {caller}})
-    )
-    monkeypatch.setattr(call_map, "FILE", tmp_path / "calls.json")
-    calls = call_map.CallMap(ROOT)
-    batches = chosen_tests.choose_tests([change], [change.file], calls)
-    assert {test for batch in batches for test in batch.tests if test.startswith("tests/tools/")} == {new, caller}
-    assert chosen_tests.spare_batches(calls, batches) == []
-    calls.outdated.add(edited)
-    spare = [test for batch in chosen_tests.spare_batches(calls, batches) for test in batch.tests]
-    assert (spare[0], {*others} - {*spare}) == (edited, set())
+def test_changed_tla_alone_runs_no_test_file():
+    assert chosen_for("tla/Register.tla", "GiveUp") == []
 
 
 @pytest.mark.parametrize(
@@ -117,15 +49,16 @@ def test_the_recorded_callers_and_new_test_files_run_and_an_old_record_keeps_the
 def test_a_changed_driver_validates_a_trace_and_runs_a_stateful_test(file, protocols):
     changed = [changes.Change(file, "f", None, None)]
     assert [protocol.name for protocol in traces.choose_traces(changed, [])] == protocols
-    batches = chosen_tests.choose_tests([], [], call_map.CallMap(ROOT), protocols=live_protocols(changed, []))
+    batches = chosen_tests.choose_tests([], [], protocols=live_protocols(changed, []))
     assert any(batch.kind == "stateful" for batch in batches) == bool(protocols)
 
 
 @pytest.mark.ci
 def test_the_stateful_tests_of_a_review_exist():
-    for batch in chosen_tests.choose_tests([], [], call_map.CallMap(ROOT), protocols=MODELLED):
-        command = [sys.executable, "-m", "pytest", "--collect-only", *batch.options, *batch.tests]
-        subprocess.run(command, cwd=ROOT, env={**os.environ, "SLOW": ""}, timeout=300, check=True)
+    batches = chosen_tests.choose_tests([], [], protocols=MODELLED)
+    named = [word for batch in batches for word in (*batch.options, *batch.tests)]
+    command = [sys.executable, "-m", "pytest", "--collect-only", *named]
+    subprocess.run(command, cwd=ROOT, env={**os.environ, "SLOW": ""}, timeout=300, check=True)
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from rallypoint.spec.definitions import parse_definitions
 from rallypoint.spec.protocols import JOB, MODELLED, PROTOCOLS
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools.manifest import load_manifest
-from tools.review import call_map, changes, document, execution, graphs, impact, pairs, plan, since, traces
+from tools.review import changes, document, execution, graphs, impact, pairs, plan, since, traces
 from tools.review.report import to_blocks
 from tools.review.results import Results
 
@@ -57,6 +57,14 @@ def copy(folder, *left_out):
     return shutil.copytree(ROOT, folder, symlinks=True, ignore=others, dirs_exist_ok=True)
 
 
+def edit(clone, *edits):
+    """Apply these (file, old text, new text)."""
+    for file, old, new in edits:
+        text = (clone / file).read_text()
+        assert old in text
+        (clone / file).write_text(text.replace(old, new))
+
+
 @pytest.fixture
 def clone(tmp_path):
     """The review may choose any quick test, so the copy has every file that one of them reads."""
@@ -65,15 +73,17 @@ def clone(tmp_path):
 
 @pytest.fixture
 def small_clone(tmp_path):
-    """A copy with two small configurations of the register, and a record of calls that names one small test."""
+    """A copy with two small configurations of the register, whose review finds only the tests in tests/small."""
     copy(tmp_path, "docs", "site")
     (tmp_path / "tools/generate.py").write_text("")
-    (tmp_path / "tests/model/test_recorded.py").write_text("def test_recorded(): pass\n")
-    calls = {("model/register/operation.py", "give_up"): {"tests/model/test_recorded.py"}}
-    record = call_map.to_text(tmp_path, all_test_files(tmp_path), ["model/register/operation.py"], calls)
-    (tmp_path / call_map.FILE).write_text(record)
-    sampling = tmp_path / "rallypoint/cli/shared/sampling.py"
-    sampling.write_text(sampling.read_text().replace('"register": 2_000', '"register": 20'))
+    (tmp_path / "tests/small").mkdir()
+    (tmp_path / "tests/small/test_unchanged.py").write_text("def test_unchanged(): pass\n")
+    edit(
+        tmp_path,
+        ("tools/review/chosen_tests.py", "tests/**/test_*.py", "tests/small/test_*.py"),
+        ("tools/review/chosen_tests.py", "HISTORY_EXAMPLES = 10, 50", "HISTORY_EXAMPLES = 1, 1"),
+        ("rallypoint/cli/shared/sampling.py", '"register": 2_000', '"register": 20'),
+    )
     head, *entries = (tmp_path / "tla/manifest.toml").read_text().split("[[config]]")
     kept = [entry for entry in entries if 'name = "register-' not in entry or 'register-delayed-creation"' in entry]
     (tmp_path / "tla/manifest.toml").write_text("[[config]]".join([head, *kept]) + SMALL_REGISTER)
@@ -81,11 +91,7 @@ def small_clone(tmp_path):
 
 
 def start_review(clone, *edits, options=()):
-    """Apply these (file, old text, new text), and start the command."""
-    for file, old, new in edits:
-        text = (clone / file).read_text()
-        assert old in text
-        (clone / file).write_text(text.replace(old, new))
+    edit(clone, *edits)
     command = [sys.executable, "-m", "rallypoint", "review", "--since", "HEAD", "--json", "-", "--markdown", "out.md"]
     environment = {**os.environ, "PYTHONPATH": str(clone)}
     return subprocess.Popen([*command, *options], cwd=clone, env=environment, stdout=PIPE, stderr=PIPE, text=True)
@@ -100,10 +106,6 @@ def review(clone, *edits, options=()):
             process.terminate()
     assert output, errors
     return process.returncode, json.loads(output), (clone / "out.md").read_text()
-
-
-def all_test_files(clone):
-    return [str(file.relative_to(clone)) for file in clone.glob("tests/**/test_*.py")]
 
 
 def outcome(row):
@@ -132,7 +134,7 @@ def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(small_clon
     assert "After GiveUp, the old graph has c[" in markdown
     assert verdicts(report, "stateful") == verdicts(report, "random walks") == {"holds"}
     assert verdicts(report, "tests") == verdicts(report, "promises of the base") == {"holds"}
-    assert any(row["what"] == "tests/model/test_recorded.py::test_recorded" for row in report["checks"])
+    assert any(row["what"] == "tests/small/test_unchanged.py::test_unchanged" for row in report["checks"])
     assert (code, report["unexecuted_lines"], report["reused"]) == (0, {}, 0)
 
     (small_clone / "out.md").unlink()
@@ -143,10 +145,10 @@ def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(small_clon
 
 @pytest.mark.ci
 def test_a_failure_is_printed_with_its_message_and_ends_the_tests(small_clone):
-    (small_clone / "tests/model/test_a.py").write_text(
+    (small_clone / "tests/small/test_a.py").write_text(
         "import pathlib, time\n"
         "def test_fails(): assert False, 'the rank is taken'\n"
-        "def test_waits(): time.sleep(50); pathlib.Path('waited').touch()\n"
+        "def test_waits(): time.sleep(600); pathlib.Path('waited').touch()\n"
     )
     (small_clone / "model/new.py").write_text("RANK = 1\n")
     with start_review(small_clone) as process:
@@ -155,7 +157,7 @@ def test_a_failure_is_printed_with_its_message_and_ends_the_tests(small_clone):
         finally:
             process.terminate()
         process.communicate(timeout=60)
-    assert "tests/model/test_a.py::test_fails" in failure
+    assert "tests/small/test_a.py::test_fails" in failure
     assert "the rank is taken" in failure
     assert not (small_clone / "waited").exists()
 
@@ -164,7 +166,7 @@ def test_a_failure_is_printed_with_its_message_and_ends_the_tests(small_clone):
 def test_what_no_check_has_executed_is_named_and_does_not_pass(small_clone):
     (small_clone / ".coveragerc").write_text("[run]\nomit = *\n")
     (small_clone / "rallypoint/new.py").write_text("def sign(x):\n    if x < 0:\n        return -1\n    return 1\n")
-    (small_clone / "tests/model/test_a.py").write_text(
+    (small_clone / "tests/small/test_a.py").write_text(
         "import os, subprocess, sys\n"
         "from rallypoint.new import sign\n"
         "def test_in_a_fork(): os.waitpid(os.fork() or os._exit(sign(1)), 0)\n"
@@ -365,17 +367,6 @@ def test_a_refactoring_of_a_model_passes(clone, protocol):
 
 
 @pytest.mark.slow
-def test_a_test_that_the_record_does_not_know_of_yet_executes_a_change(small_clone):
-    code, test = small_clone / "rallypoint/new.py", small_clone / "tests/model/test_a.py"
-    code.write_text("def one():\n    return 1\n")
-    test.write_text("")
-    (small_clone / call_map.FILE).write_text(call_map.to_text(small_clone, all_test_files(small_clone), [], {}))
-    test.write_text("import importlib\ndef test_one(): assert importlib.import_module('rallypoint.new').one() == 1\n")
-    exit_code, report, _ = review(commit(small_clone), ("rallypoint/new.py", "return 1", "return 2 - 1"))
-    assert (exit_code, report["unexecuted_lines"]) == (0, {})
-
-
-@pytest.mark.slow
 def test_a_changed_action_that_no_run_takes_is_not_checked(clone):
     manifest = clone / "tla/manifest.toml"
     manifest.write_text(manifest.read_text().replace("Vanishings = 1, GiveUps = 1", "Vanishings = 1, GiveUps = 0"))
@@ -470,7 +461,7 @@ def test_a_module_can_change_although_none_of_its_definitions_does(old, new, is_
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("typo", ["unheard_of", "deff f(): pass"])
+@pytest.mark.parametrize("typo", slow_except(["unheard_of", "deff f(): pass"], "unheard_of"))
 def test_a_typo_in_a_model_is_one_line_with_its_place(clone, typo):
     file = "model/register/operation.py"
     line = (clone / file).read_text().splitlines().index("HARDENED = Rules()") + 1
