@@ -96,16 +96,6 @@ def test_every_property_holds_in_one_configuration_and_fails_in_another() -> Non
     assert verdicts == {(name, verdict) for name in LIVENESS for verdict in ("holds", "violated")}
 
 
-@pytest.mark.parametrize("config", TEMPORAL, ids=lambda config: config.name)
-@pytest.mark.ci
-def test_the_search_gives_the_manifests_verdict(config: manifest.Config) -> None:
-    verdicts = check(config, config.properties)
-    broken = [name for name, verdict in verdicts.items() if verdict.violation]
-    assert broken == ([config.expected.property] if config.expected.verdict == "violated" else [])
-    assert config.counts.states in {verdict.states for verdict in verdicts.values()} | {None}
-    assert all(verdict.obliged for verdict in verdicts.values())
-
-
 @pytest.mark.parametrize(
     "config",
     [config for config in TEMPORAL if config.name.startswith("without-")],

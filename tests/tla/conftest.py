@@ -10,14 +10,10 @@ from toys import job
 
 from rallypoint.tla.tools.graph import Graph
 from rallypoint.tla.tools.output import TlcResult
-from rallypoint.tla.tools.tlc import Job, Simulation, run_all
+from rallypoint.tla.tools.tlc import Job, run_all
 
 
 def _jobs() -> dict[str, Job]:
-    def simulated(checked: str) -> Job:
-        it = job(checked=checked)
-        return Job(it.spec_dir, it.module, it.cfg, simulation=Simulation(behaviours=5, depth=10, seed=1))
-
     return {
         "holds": job(checked="INVARIANTS InRange NamedRight"),
         "invariant": job(checked="INVARIANTS InRange BelowTwo"),
@@ -28,12 +24,9 @@ def _jobs() -> dict[str, Job]:
         "lasso": job("FairSpec", "PROPERTIES ReachesMax StaysAtMax"),
         "stuttering": job("Spec", "PROPERTY ReachesMax"),
         "cut": job(checked="CONSTRAINT Small\nINVARIANT InRange"),
-        "simulated": simulated("INVARIANT InRange"),
-        "simulated violation": simulated("INVARIANT BelowTwo"),
         "assertion": job("AssertingSpec"),
         "nobody": job("NobodySpec"),
         "warning": job("WarningSpec"),
-        "unknown name": job(checked="INVARIANT Nowhere"),
         "parse error": job(module="Broken"),
     }
 

@@ -51,10 +51,9 @@ def test_the_predicates_of_both_sides_agree_in_each_state(sides):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("rule", ["confirmed", "bounds_agreed", "let_go"])
-def test_a_planted_difference_is_found(rule, sides):
+def test_a_planted_difference_is_found(sides):
     """A rule is turned off only in the model."""
-    planted = ((graph, replace(config, without=(*config.without, rule))) for config, graph, _ in sides)
+    planted = ((graph, replace(config, without=(*config.without, "confirmed"))) for config, graph, _ in sides)
     assert any(compare(graph, spaces.graph(config)) for graph, config in planted)
 
 

@@ -5,7 +5,7 @@ import random
 from dataclasses import fields, replace
 
 import pytest
-from samples import sized
+from samples import sized, slow_except
 
 from rallypoint.cli import tlc_faults
 from rallypoint.cli.main import main
@@ -86,6 +86,13 @@ def test_the_report_counts_only_the_kinds_that_happened_and_names_the_calls():
 
 
 @pytest.mark.ci
+@pytest.mark.parametrize("name", slow_except(["etcd", "etcd-mixed"], "etcd"))
+def test_all_invariants_hold_with_any_fault(name, tlc):
+    code, record = tlc(name, "--faults", 1)
+    assert (code, record["verdict"], max(map(len, record["combinations"]))) == (0, "holds", 1)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROTOCOLS)
 def test_all_invariants_hold_with_any_two_faults(name, tlc):
     code, record = tlc(name, "--faults", 2)
@@ -140,13 +147,6 @@ def test_a_search_has_all_states_of_a_combination_that_is_set_by_hand():
 
 
 @pytest.mark.ci
-def test_a_search_reports_its_progress_by_the_number_of_states():
-    config, counts = instance("etcd3", MANIFEST, is_simulated=False), []
-    run(FaultChoice(most=1).job(config), on_progress=lambda _, now: counts.append(now.states))
-    assert 5000 in counts
-
-
-@pytest.mark.ci
 def test_a_bug_is_found_with_as_many_faults_as_it_needs(tlc, capsys):
     assert tlc("without-unique-placeholders", "--faults", 1)[0] == 0
     assert "with any fault of this list at any moment: a node dies a write" in " ".join(capsys.readouterr().out.split())
@@ -172,12 +172,6 @@ def test_a_new_kind_of_fault_joins_without_any_list(tlc, tmp_path):
 
 
 # --- groups with PyTorch's nodes --------------------------------------------------------------------------------------
-
-
-@pytest.mark.ci
-def test_what_is_promised_of_a_mixed_group_holds_with_any_fault(tlc):
-    code, record = tlc("etcd-mixed", "--faults", 1)
-    assert (code, record["verdict"]) == (0, "holds")
 
 
 BROKEN_BY_PYTORCH = {

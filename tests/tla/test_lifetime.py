@@ -22,7 +22,7 @@ SAME_GRAPH = ["lifetime-takeover", "lifetime-two-doubts", "lifetime-dead-agent"]
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name", slow_except(CONFIGS, "lifetime-fast-clock", "lifetime-from-reply"))
+@pytest.mark.parametrize("name", slow_except(CONFIGS, "lifetime-from-reply"))
 def test_tlc_has_the_verdicts_of_the_manifest(name):
     assert CONFIGS[name].surprises(run(replace(CONFIGS[name].job(), coverage=False))) == []
 

@@ -8,6 +8,7 @@ from functools import cache
 from importlib import import_module
 
 import pytest
+from samples import slow_except
 from tlc_graphs import state_graph
 
 from rallypoint.cli.shared import spaces
@@ -44,19 +45,20 @@ def doubled(status):
     return status._replace(waiting=status.waiting * 2)
 
 
+WRONG_IN_MODEL = [
+    ("etcd", "worker.membership_status", doubled, "num_nodes_waiting"),
+    ("etcd3", "worker.membership_status", lambda status: status._replace(stale=False), "is_round_over"),
+    ("etcd3", "worker.should_abort_wait", lambda _: False, "should_abort_wait"),
+    ("dynamic", "worker.membership_status", doubled, "num_nodes_waiting"),
+    ("register", "operation._ended", lambda it: replace(it, result=it.result.replace("absent", "read")), "result"),
+    ("store", "calls.returned", lambda result: b"1" if result is True else result, "type"),
+]
+
+
 @pytest.mark.ci
-@pytest.mark.parametrize(
-    ("protocol", "place", "spoil", "named"),
-    [
-        ("etcd", "worker.membership_status", doubled, "num_nodes_waiting"),
-        ("etcd3", "worker.membership_status", lambda status: status._replace(stale=False), "is_round_over"),
-        ("etcd3", "worker.should_abort_wait", lambda _: False, "should_abort_wait"),
-        ("dynamic", "worker.membership_status", doubled, "num_nodes_waiting"),
-        ("register", "operation._ended", lambda it: replace(it, result=it.result.replace("absent", "read")), "result"),
-        ("store", "calls.returned", lambda result: b"1" if result is True else result, "type"),
-    ],
-)
-def test_a_wrong_result_of_the_model_is_found(protocol, place, spoil, named, monkeypatch):
+@pytest.mark.parametrize("mistake", slow_except(WRONG_IN_MODEL, WRONG_IN_MODEL[0]), ids=lambda it: f"{it[0]} {it[1]}")
+def test_a_wrong_result_of_the_model_is_found(mistake, monkeypatch):
+    protocol, place, spoil, named = mistake
     graph = tlc_graph(protocol)
     file, name = place.split(".")
     module = import_module(f"rallypoint.model.{protocol}.{file}")
@@ -65,21 +67,22 @@ def test_a_wrong_result_of_the_model_is_found(protocol, place, spoil, named, mon
     assert named in compare(graph, spaces.graph(config_of(protocol))).splitlines()[0]
 
 
+WRONG_IN_TLA = [
+    ("etcd", "HasRoom", "Wrong(x) == store.doc.size + 1 < MaxOf(x)", "num_nodes_waiting"),
+    ("etcd3", "ShouldAbortWait", "Wrong(x) == FALSE", "should_abort_wait"),
+    ("dynamic", "IsRoundOver", "Wrong(x) == Told(x)", "is_round_over"),
+    ("etcd", "IsLeftBehind", "Wrong(x) == Stale(x) \\/ CountWaiting(store.doc) > 0", "shutdown_closes"),
+    ("etcd3", "IsLeftBehind", "Wrong(x) == IsRoundOver(x)", "shutdown_closes"),
+    ("dynamic", "ShutdownCloses", "Wrong(x, v) == TRUE", "shutdown_closes"),
+    ("register", "OnRead", "Wrong(x, result) == Ended(x, result, store.modified)", "result"),
+    ("store", "Returned", "Wrong(x) == 7", "result"),
+]
+
+
 @pytest.mark.ci
-@pytest.mark.parametrize(
-    ("protocol", "replaced", "wrong", "named"),
-    [
-        ("etcd", "HasRoom", "Wrong(x) == store.doc.size + 1 < MaxOf(x)", "num_nodes_waiting"),
-        ("etcd3", "ShouldAbortWait", "Wrong(x) == FALSE", "should_abort_wait"),
-        ("dynamic", "IsRoundOver", "Wrong(x) == Told(x)", "is_round_over"),
-        ("etcd", "IsLeftBehind", "Wrong(x) == Stale(x) \\/ CountWaiting(store.doc) > 0", "shutdown_closes"),
-        ("etcd3", "IsLeftBehind", "Wrong(x) == IsRoundOver(x)", "shutdown_closes"),
-        ("dynamic", "ShutdownCloses", "Wrong(x, v) == TRUE", "shutdown_closes"),
-        ("register", "OnRead", "Wrong(x, result) == Ended(x, result, store.modified)", "result"),
-        ("store", "Returned", "Wrong(x) == 7", "result"),
-    ],
-)
-def test_a_wrong_result_in_tla_is_found(protocol, replaced, wrong, named):
+@pytest.mark.parametrize("mistake", slow_except(WRONG_IN_TLA, WRONG_IN_TLA[0]), ids=lambda it: f"{it[0]} {it[1]}")
+def test_a_wrong_result_in_tla_is_found(mistake):
+    protocol, replaced, wrong, named = mistake
     config = config_of(protocol)
     module = f"---- MODULE Planted ----\nEXTENDS {config.module}\n{wrong}\n====\n"
     job = replace(config, replaced={replaced: "Wrong"}).job(checking=False)

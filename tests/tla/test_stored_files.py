@@ -106,7 +106,7 @@ def test_a_new_constant_needs_only_a_default_in_the_model(tmp_path, monkeypatch)
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name", ["lost-reply", "lost-reply-upstream"])
+@pytest.mark.parametrize("name", slow_except(["lost-reply", "lost-reply-upstream"], "lost-reply-upstream"))
 def test_a_stored_copy_of_the_modules_keeps_its_verdicts(stored_modules, name):
     [config] = select_in(stored_modules, load_manifest(), [name], [])
     assert config.surprises(tlc.run(replace(config.job(), coverage=False))) == []

@@ -6,6 +6,7 @@ import shutil
 from dataclasses import replace
 
 import pytest
+from samples import slow_except
 
 from rallypoint.spec.protocols import MODELLED, PROTOCOLS, REGISTER
 from rallypoint.tla import SPEC_DIR
@@ -41,7 +42,7 @@ UNFALSIFIABLE = {
 }
 
 
-@pytest.mark.parametrize("protocol", MODELLED, ids=lambda protocol: protocol.name)
+@pytest.mark.parametrize("protocol", slow_except(MODELLED, PROTOCOLS[0], REGISTER), ids=lambda protocol: protocol.name)
 def test_no_property_holds_vacuously(protocol):
     report = check(protocol, load_manifest(), read(WITNESSES).get(protocol.name, ()))
     assert not report.problems, "\n".join(report.problems)

@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 from rallypoint.model.errors import UnusableError
@@ -108,9 +109,7 @@ def _answering(path: Path, rule: str, todo: str) -> Java:
     if not (path.is_file() and os.access(path, os.X_OK)):
         raise UnusableError("not a java executable", where, todo)
     try:
-        answer = subprocess.run(
-            [path, "-version"], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=30, check=False
-        )
+        answer = _ask_version(path, path.stat().st_ctime_ns)
     except (OSError, subprocess.TimeoutExpired, UnicodeDecodeError) as error:
         raise UnusableError(f"java does not answer -version: {error}", where, todo) from error
     version = re.search(r'version "(\d+)([^"]*)"', answer.stdout + answer.stderr)
@@ -119,6 +118,13 @@ def _answering(path: Path, rule: str, todo: str) -> Java:
     if int(version[1]) < OLDEST_JAVA:
         raise UnusableError(f"Java {version[1]}{version[2]} is older than {OLDEST_JAVA}", where, todo)
     return Java(path, rule, version[1] + version[2])
+
+
+@cache
+def _ask_version(java: Path, changed_at: int) -> subprocess.CompletedProcess[str]:
+    """Ask each executable only once, unless its file changes. Asking takes a tenth of a short run of TLC."""
+    command = [str(java), "-version"]
+    return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=30, check=False)
 
 
 def _verified(path: Path, rule: str, accepted: set[str], todo: str) -> Jar:

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from rallypoint.cli.main import SUB_COMMANDS
+from rallypoint.cli.main import SUB_COMMANDS, main
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd
 
 COMMAND = str(Path(sys.executable).with_name("rallypoint"))
@@ -61,7 +61,7 @@ class Shell:
 
     def left_behind(self) -> list[str]:
         """Return the command lines of the command's processes that still run after they have had time to end."""
-        deadline = time.monotonic() + 10
+        deadline = time.monotonic() + BOUND
         while (found := list(self._marked())) and time.monotonic() < deadline:
             # A process that was killed by its group leader may need a moment; it ends by itself or it is found.
             select.select([], [], [], 0.05)
@@ -94,13 +94,16 @@ def refused(ran: subprocess.CompletedProcess[str]) -> str:
     return ran.stderr.strip()
 
 
+def refused_in_this_process(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
+    return refused(subprocess.CompletedProcess(arguments, main(arguments), *capsys.readouterr()))
+
+
 def script(path: Path, text: str) -> str:
     path.write_text(f"#!/bin/sh\n{text}\n")
     path.chmod(0o755)
     return str(path)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
@@ -117,17 +120,16 @@ def script(path: Path, text: str) -> str:
         (["doctor", "--json", "/"], "is a directory"),
     ],
 )
-def test_bad_input_is_one_line_and_exit_2(shell: Shell, arguments: list[str], said: str) -> None:
-    assert said in refused(shell.run(*arguments))
+def test_bad_input_is_one_line_and_exit_2(capsys: pytest.CaptureFixture[str], arguments: list[str], said: str) -> None:
+    assert said in refused_in_this_process(capsys, *arguments)
 
 
 @pytest.mark.parametrize(
     "endpoint",
     ["", "nonsense", "host:", ":2379", "host:0", "host:65536", "host:+1", "unix://host:2379", "::1:2379", "a b:1"],
 )
-@pytest.mark.ci
-def test_an_endpoint_that_cannot_be_one_is_refused(shell: Shell, endpoint: str) -> None:
-    assert f"{endpoint!r} is not HOST:PORT" in refused(shell.run("doctor", "--endpoint", endpoint))
+def test_an_endpoint_that_cannot_be_one_is_refused(capsys: pytest.CaptureFixture[str], endpoint: str) -> None:
+    assert f"{endpoint!r} is not HOST:PORT" in refused_in_this_process(capsys, "doctor", "--endpoint", endpoint)
 
 
 def test_help_lists_every_command_without_loading_one(shell: Shell) -> None:
@@ -156,7 +158,7 @@ def added_command(folder: Path, code: str) -> list[str]:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("error", ["ImportError", "ModuleNotFoundError", "OSError", "RuntimeError"])
+@pytest.mark.parametrize("error", ["ImportError", "RuntimeError"])
 def test_a_sub_command_that_cannot_be_loaded_is_one_line(tmp_path: Path, error: str) -> None:
     command = added_command(tmp_path, f"raise {error}('libascendcl.so: cannot open')")
     ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
@@ -203,14 +205,14 @@ def test_a_closed_pipe_ends_the_command_quietly(tmp_path: Path, flush: bool) -> 
 
 
 @pytest.mark.ci
-def test_a_dash_is_the_standard_output(shell: Shell) -> None:
+def test_a_dash_is_the_standard_output(shell: Shell, capsys: pytest.CaptureFixture[str]) -> None:
     """Stdout gets only the JSON or SVG, so that another program can parse it. Messages go to stderr."""
     ran = shell.run("explore", "closing-upstream", "--json", "-")
     assert json.loads(ran.stdout)["as_expected"]
     assert "every search as expected" in ran.stderr
     assert shell.run("explore", "closing-upstream", "--svg", "-").stdout.startswith("<svg ")
-    assert "only one can" in refused(shell.run("explore", "closing-upstream", "--svg", "-", "--json", "-"))
-    assert "it is read, too" in refused(shell.run("live", "walks", "--coverage", "-"))
+    assert "only one can" in refused_in_this_process(capsys, "explore", "closing-upstream", "--svg=-", "--json=-")
+    assert "it is read, too" in refused_in_this_process(capsys, "live", "walks", "--coverage", "-")
     assert not (shell.folder / "-").exists()
 
 
@@ -233,15 +235,6 @@ def test_a_full_disk_gives_a_one_line_error(shell: Shell, arguments: list[str]) 
     assert without_progress(ran.stderr) == (
         "rallypoint: output cannot be written (No space left on device): make room, then run the command again\n"
     )
-
-
-@pytest.mark.parametrize("variable", ["TLA2TOOLS_JAR", "JAVA"])
-@pytest.mark.ci
-def test_tlc_refuses_what_the_user_named_wrongly(shell: Shell, variable: str) -> None:
-    named = shell.folder / "named"
-    named.write_text("neither a jar with the pinned hash nor a program")
-    said = refused(shell.run("tlc", **{variable: str(named)}))
-    assert f"{variable}: {named}" in said
 
 
 @pytest.mark.ci

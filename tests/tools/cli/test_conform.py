@@ -311,8 +311,8 @@ def test_a_command_that_is_killed_leaves_nothing(number: int, folder: Path, tmp_
         assert wait_until(started.exists, 180)
         assert _running(str(temporary))
         process.send_signal(number)
-        process.wait(20)
-    assert wait_until(lambda: not _running(str(temporary)) and not any(temporary.iterdir()), 10)
+        process.wait(120)
+    assert wait_until(lambda: not _running(str(temporary)) and not any(temporary.iterdir()), 120)
 
 
 def _running(word: str) -> list[str]:

@@ -274,7 +274,7 @@ def found_on(server: EtcdServer, **access: str) -> tuple[Finding, Finding]:
 
 
 def post(server: EtcdServer, path: str, **body: object) -> None:
-    with urlopen(f"http://{server.get_endpoint()}/v3/{path}", json.dumps(body).encode(), timeout=10):
+    with urlopen(f"http://{server.get_endpoint()}/v3/{path}", json.dumps(body).encode(), timeout=120):
         pass
 
 

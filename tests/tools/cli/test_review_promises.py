@@ -115,8 +115,13 @@ def check(folder, old, *edits, new=None, python=()):
     ("edits", "new"),
     [
         pytest.param([EXCUSED], WITHOUT_ATOMIC, id="excused"),
-        pytest.param([("Register", TOLD, "")], replace(WITHOUT_ATOMIC, invariants=("TypeOK",)), id="deleted"),
-        pytest.param([], with_values(WITHOUT_ATOMIC, Vanishings=0), id="smaller bound"),
+        pytest.param(
+            [("Register", TOLD, "")],
+            replace(WITHOUT_ATOMIC, invariants=("TypeOK",)),
+            id="deleted",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param([], with_values(WITHOUT_ATOMIC, Vanishings=0), id="smaller bound", marks=pytest.mark.slow),
         pytest.param([], DELAYED, id="deleted configuration"),
     ],
 )

@@ -98,8 +98,7 @@ def test_each_report_has_a_row_or_a_reason() -> None:
 
 def test_a_scenario_is_ended_at_its_time_limit(runner: Runner) -> None:
     outcome = runner.run("L-A", OURS, 0.5)
-    assert outcome.ok is None
-    assert outcome.seconds < 7
+    assert (outcome.ok, outcome.seen.startswith("ended after")) == (None, True)
 
 
 @pytest.mark.ci

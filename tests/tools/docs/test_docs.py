@@ -127,7 +127,7 @@ _SAVED = {match[1] for block in BLOCKS if (match := re.match(r"# (\w+\.py)\n", b
 
 
 def _etcd(arguments: Sequence[str]) -> None:
-    subprocess.run([find_etcd().path, *arguments, "--version"], check=True, capture_output=True, timeout=20)
+    subprocess.run([find_etcd().path, *arguments, "--version"], check=True, capture_output=True, timeout=120)
 
 
 def _pip(arguments: Sequence[str]) -> None:
@@ -223,7 +223,8 @@ def endpoint() -> Iterator[str]:
 
 
 LOOKS = ("status", "gc", "explore", "review")
-LONG = ["explore"]  # It takes a minute, and CI runs it beside the tests.
+LONG = (["explore"], ["explore", "--sample", "etcd"])
+"""CI runs the first beside the tests, and test_sampling.py runs the second with fewer walks."""
 
 
 def looking() -> list[list[str]]:
@@ -232,7 +233,7 @@ def looking() -> list[list[str]]:
     found = [words[1:] for text in texts for words in commands(text) if words[0] == "rallypoint"]
     found = [words for words in found if not {"--serve", "--since"} & set(words)]  # a server, and a branch's checks
     found = [words for words in found if "node-1:" not in " ".join(words)]  # tests/agent/hosts has these hosts.
-    names = [words for words in found if words and words[0] in LOOKS and words != LONG]
+    names = [words for words in found if words and words[0] in LOOKS and words not in LONG]
     return [list(words) for words in dict.fromkeys(map(tuple, names)) if "$(" not in " ".join(words)]
 
 
@@ -269,8 +270,12 @@ def own_ports() -> dict[str, str]:
     return {"etcd --data-dir": f"etcd {told} --data-dir", HERE: urls[0].removeprefix("http://")}
 
 
+SCRIPTS = [one for one in in_language("sh") if one.values[0].runs and ".zh." not in one.values[0].page]
+"""A Chinese page has the same scripts as the English one."""
+
+
 @pytest.mark.ci
-@pytest.mark.parametrize("script", [one for one in in_language("sh") if one.values[0].runs])
+@pytest.mark.parametrize("script", SCRIPTS)
 def test_a_script_runs(script: Block, endpoint: str, own_ports: dict[str, str], tmp_path: Path) -> None:
     """It runs in an empty folder, with the files that its page tells the reader to save."""
     changes = {".venv/bin/": "", **(own_ports if "etcd --data-dir" in script.text else {HERE: endpoint})}
@@ -286,10 +291,10 @@ def test_a_script_runs(script: Block, endpoint: str, own_ports: dict[str, str], 
 
     def run() -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=200, check=False
+            command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=900, check=False
         )
 
-    ran = isolated(200)(run)() if "rallypoint-c10d" in script.text else run()  # its store listens on all addresses
+    ran = isolated(900)(run)() if "rallypoint-c10d" in script.text else run()  # its store listens on all addresses
     assert ran.returncode == 0, ran.stdout + ran.stderr
     for promised in re.findall(r"prints `([^`]+)`", (ROOT / script.page).read_text()):
         assert promised in ran.stdout

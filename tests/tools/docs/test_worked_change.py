@@ -75,10 +75,8 @@ SMALL_STEPS, STEPS = steps_of("A small protocol change"), steps_of("A protocol c
 @pytest.fixture
 def clone(tmp_path: Path) -> Path:
     """A repository whose branch main has today's files, committed or not."""
-    for folder in ("model", "impl", "spec", "tla", "rallypoint", "tests", "tools", "docs", "benchmarks", "examples"):
-        shutil.copytree(ROOT / folder, tmp_path / folder, symlinks=True, ignore=shutil.ignore_patterns(".*"))
-    for file in (*ROOT.glob("*.md"), ROOT / "Makefile", ROOT / "pyproject.toml", ROOT / ".gitignore"):
-        shutil.copy(file, tmp_path)
+    others = shutil.ignore_patterns(".git", ".venv", ".matrix", ".hypothesis", ".*_cache", "build", "*.egg-info")
+    shutil.copytree(ROOT, tmp_path, symlinks=True, ignore=others, dirs_exist_ok=True)
     commit = "git init -qb main; git add .; git -c user.name=test -c user.email=test@localhost commit -qm before"
     subprocess.run(["sh", "-ec", f"{commit}; git switch -qc change"], cwd=tmp_path, check=True, timeout=60)
     return tmp_path
@@ -105,6 +103,15 @@ def test_the_first_change_passes_its_review(clone: Path) -> None:
 
 
 @pytest.mark.ci
+def test_the_second_change_applies_and_its_new_configurations_have_their_verdicts(clone: Path) -> None:
+    for step in STEPS:
+        if isinstance(step, Hunk):
+            step.apply(clone)
+    Command("python -m tools.generate --no-search", 0, []).apply(clone)
+    Command("rallypoint explore whole-units without-whole-units", 0, ["every search as expected"]).apply(clone)
+
+
+@pytest.mark.slow
 def test_each_half_done_state_fails_with_its_message(clone: Path) -> None:
     for step in STEPS[:-1]:
         step.apply(clone)

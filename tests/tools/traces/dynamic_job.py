@@ -18,14 +18,14 @@ CREATE = {"rallypoint-c10d": create_c10d_handler, "rallypoint-etcd-v2": create_e
 
 
 def node(backend, endpoint, folder, low=2, high=3):
-    options = {"last_call_timeout": 2, "join_timeout": 40, "keep_alive_interval": BEAT}
+    options = {"last_call_timeout": 2, "join_timeout": 200, "keep_alive_interval": BEAT}
     options |= {"is_host": False} if backend == "rallypoint-c10d" else {}
     with mock.patch.dict(os.environ, {TRACE_VARIABLE: str(folder)}):
         return CREATE[backend](RendezvousParameters(backend, endpoint, "traced", low, high, "localhost", **options))
 
 
 def told(*members):
-    deadline = time.monotonic() + 40
+    deadline = time.monotonic() + 200
     while 0 in [member.num_nodes_waiting() for member in members]:
         assert time.monotonic() < deadline, "a member was not told"
         time.sleep(0.05)

@@ -189,7 +189,7 @@ def test_a_run_that_ctrl_c_ended_amid_a_request_holds(
     monkeypatch.setattr(tlc_trace, "_run", _no_java)
     monkeypatch.setenv(TRACE_VARIABLE, str(tmp_path))
     handler = create_rdzv_handler(
-        RendezvousParameters("etcd", etcd_server.get_endpoint(), tmp_path.name, 2, 2, timeout=5)
+        RendezvousParameters("etcd", etcd_server.get_endpoint(), tmp_path.name, 2, 2, timeout=300)
     )
     replies = iter([*[None] * (nth - 1), KeyboardInterrupt()])
     usual = ConnectionPool.ask

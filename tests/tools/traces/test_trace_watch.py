@@ -87,8 +87,9 @@ def test_two_rounds_and_the_close_hold(sides, trace, etcd_server, prefix, monkey
     monkeypatch.setattr(Side(UPSTREAM).rendezvous, "CONST_WORKER_KEEPALIVE_TTL", 2)
 
     def job():
-        options = {"etcd_prefix": prefix, "keep_alive_ttl": 2, "timeout": 100}
-        nodes = [Side(side).handler(etcd_server.get_endpoint(), 2, 2, **options) for side in sides]
+        ttls = {OURS: 600, UPSTREAM: 2}  # PyTorch's nodes begin their next round only when a key has expired.
+        endpoint, options = etcd_server.get_endpoint(), {"etcd_prefix": prefix, "timeout": 100}
+        nodes = [Side(side).handler(endpoint, 2, 2, keep_alive_ttl=ttls[side], **options) for side in sides]
         for _ in range(2):
             join(nodes)
         for node in nodes:

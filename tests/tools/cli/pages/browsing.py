@@ -53,7 +53,7 @@ def opened() -> Iterator[Browser]:
             options.add_argument(flag)
         started = Browser(options=options, service=Service(driver))
         try:
-            started.set_page_load_timeout(30)
+            started.set_page_load_timeout(300)
             yield started
         finally:
             started.quit()

@@ -35,7 +35,7 @@ def photograph(browser: Browser, address: str, *, dark: bool) -> bytes:
     browser.execute_cdp_cmd("Emulation.setScrollbarsHidden", {"hidden": True})
     browser.get("about:blank")
     browser.get(f"{address}#{quote(json.dumps(PATH))}")
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + 120
     while f", step {len(PATH)}:" not in browser.title:
         assert time.monotonic() < deadline, browser.title
         time.sleep(0.02)

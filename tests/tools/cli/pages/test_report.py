@@ -115,7 +115,7 @@ def test_the_report_fits_the_screen_and_has_enough_contrast(
 
 def test_search_filter_and_links_open_what_is_folded(shown: Callable[[str], Browser]) -> None:
     browser = shown("#clause-H-RANKS")
-    soon = WebDriverWait(browser, 10, 0.02).until  # the page acts on events
+    soon = WebDriverWait(browser, 120, 0.02).until  # the page acts on events
     browser.look(1280)
     clause = browser.find_element(By.ID, "clause-H-RANKS")
     link = clause.find_element(By.PARTIAL_LINK_TEXT, "document.py:join")

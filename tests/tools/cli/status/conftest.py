@@ -21,7 +21,7 @@ def make(etcd_server: EtcdServer, prefix: str) -> Iterator[Make]:
     made: list[EtcdRendezvousHandler] = []
 
     def one(lowest: int = 1, highest: int = 2, **config: Any) -> EtcdRendezvousHandler:
-        config = {"timeout": 20, "last_call_timeout": 0, "etcd_prefix": prefix, **config}
+        config = {"timeout": 300, "last_call_timeout": 0, "etcd_prefix": prefix, **config}
         parameters = RendezvousParameters("etcd", etcd_server.get_endpoint(), "job", lowest, highest, "::1", **config)
         made.append(create_rdzv_handler(parameters))
         return made[-1]

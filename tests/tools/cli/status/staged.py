@@ -28,7 +28,7 @@ def stored(text: str, *more: str, ttl: bool = False, count: str = "1", rules: Ru
     return store
 
 
-def becomes(condition: Callable[[], bool], seconds: float = 30) -> None:
+def becomes(condition: Callable[[], bool], seconds: float = 300) -> None:
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline

@@ -31,7 +31,7 @@ def test_foreign_keys_hide_no_run_on_the_v3_api(
     def put(key: str | bytes, value: bytes) -> None:
         name = key if isinstance(key, bytes) else f"{prefix}/run_{key}".encode()
         fields = {"key": b64encode(name).decode(), "value": b64encode(value).decode()}
-        assert isinstance(http3.call("/kv/put", fields, time.monotonic() + 5), Answer)
+        assert isinstance(http3.call("/kv/put", fields, time.monotonic() + 300), Answer)
 
     places = ("rdzv3/run/version", "rdzv3/run/closed", "rdzv3/workers/w", "rdzv3/confirmed/w", "rdzv3/x")
     ids = {"sound"}
@@ -54,8 +54,8 @@ def test_foreign_keys_hide_no_run_on_the_v2_api(
     etcd_server: EtcdServer, http: EtcdHttp, prefix: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def put(key: str, value: str) -> None:
-        http.call("DELETE", f"{prefix}/run_{key}", {"recursive": "true"}, time.monotonic() + 5)
-        http.call("PUT", f"{prefix}/run_{key}", {"value": value}, time.monotonic() + 5)
+        http.call("DELETE", f"{prefix}/run_{key}", {"recursive": "true"}, time.monotonic() + 300)
+        http.call("PUT", f"{prefix}/run_{key}", {"value": value}, time.monotonic() + 300)
 
     ids = {"sound"}
     version = ("/rdzv/v_1/extra_data", "/rdzv/v_1/alive_w", "/rdzv/v_1", "/rdzv/v_x/x")

@@ -43,11 +43,11 @@ def test_gc_removes_only_runs_without_a_living_node(
         ("empty", None),
     ):
         root = f"{prefix}/run_{name}/rdzv"
-        http.call("PUT", f"{root}/version_counter", {"value": "1"}, time.monotonic() + 5)
+        http.call("PUT", f"{root}/version_counter", {"value": "1"}, time.monotonic() + 300)
         if text is not None:
-            http.call("PUT", f"{root}/active_version", {"value": text}, time.monotonic() + 5)
-    http.call("PUT", f"{prefix}/run_living/rdzv/v_1/alive_w", {"value": "w", "ttl": "60"}, time.monotonic() + 5)
-    http.call("PUT", f"{prefix}/run_key", {"value": "x"}, time.monotonic() + 5)
+            http.call("PUT", f"{root}/active_version", {"value": text}, time.monotonic() + 300)
+    http.call("PUT", f"{prefix}/run_living/rdzv/v_1/alive_w", {"value": "w", "ttl": "600"}, time.monotonic() + 300)
+    http.call("PUT", f"{prefix}/run_key", {"value": "x"}, time.monotonic() + 300)
     stay = dict.fromkeys(("closed", "foreign", "key", "living", "waiting"), "kept")
     for _ in range(2):  # the first call has changed nothing
         assert collect() == {**stay, "dead": "can go", "empty": "can go"}
@@ -77,13 +77,13 @@ def test_gc_keeps_a_run_that_a_node_joins_meanwhile(
     def late(*arguments: Any) -> Store | None:
         looks.append(arguments)
         if len(looks) == 2:
-            http.call("PUT", f"{root}/v_9/alive_w", {"value": "w", "ttl": "60"}, time.monotonic() + 5)
+            http.call("PUT", f"{root}/v_9/alive_w", {"value": "w", "ttl": "600"}, time.monotonic() + 300)
         return leases(*arguments)
 
     monkeypatch.setattr("rallypoint.cli.protocols.etcd.leases", late)
     assert collect("--remove") == {"job": "kept"}
-    http.call("DELETE", f"{root}/v_9/alive_w", {}, time.monotonic() + 5)
+    http.call("DELETE", f"{root}/v_9/alive_w", {}, time.monotonic() + 300)
     monkeypatch.setattr("rallypoint.cli.protocols.etcd.leases", lambda *arguments: Store())  # an outdated read
-    http.call("PUT", f"{root}/active_version", {"value": FINAL}, time.monotonic() + 5)
+    http.call("PUT", f"{root}/active_version", {"value": FINAL}, time.monotonic() + 300)
     assert collect("--remove") == {"job": "kept"}
-    assert isinstance(http.call("GET", f"{root}/active_version", {}, time.monotonic() + 5), Answer)
+    assert isinstance(http.call("GET", f"{root}/active_version", {}, time.monotonic() + 300), Answer)

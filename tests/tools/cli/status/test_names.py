@@ -32,7 +32,7 @@ def test_each_id_comes_back_as_it_was_typed(
 ) -> None:
     ids, handlers = (*TYPED, *STEERS), []
     for typed in ids:
-        options: dict[str, Any] = {"etcd_prefix": prefix, "timeout": 20, "last_call_timeout": 0}
+        options: dict[str, Any] = {"etcd_prefix": prefix, "timeout": 300, "last_call_timeout": 0}
         parameters = RendezvousParameters("etcd", etcd_server.get_endpoint(), typed, 1, 1, "localhost", **options)
         handlers.append(make(parameters))
         handlers[-1].next_rendezvous()
@@ -76,7 +76,7 @@ def test_a_list_of_many_runs_costs_as_many_requests_as_one_of_two(
         monkeypatch.setattr(kind, "call", counted)
     counts = []
     for number in range(12):
-        http.call("PUT", f"{prefix}/run_{number}/rdzv/active_version", {"value": FINAL}, time.monotonic() + 5)
+        http.call("PUT", f"{prefix}/run_{number}/rdzv/active_version", {"value": FINAL}, time.monotonic() + 300)
         asked.clear()
         main(["status", "--endpoint", etcd_server.get_endpoint(), "--prefix", prefix])
         counts.append(len(asked))
@@ -91,7 +91,7 @@ def test_runs_are_listed_although_their_stores_are_too_large_for_one_reply(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    http.call("PUT", f"{prefix}/run_job/rdzv/active_version", {"value": FINAL}, time.monotonic() + 5)
+    http.call("PUT", f"{prefix}/run_job/rdzv/active_version", {"value": FINAL}, time.monotonic() + 300)
     call = EtcdHttp.call
 
     def slow(self: EtcdHttp, method: str, key: str, params: dict[str, str], deadline: float) -> Any:

@@ -21,7 +21,7 @@ from rallypoint.model.etcd.document import ABSENT, CLOSED, FINAL
 def test_status_says_how_a_job_has_ended(
     make: Any, outcome: str | None, status: Status, etcd_server: EtcdServer, prefix: str
 ) -> None:
-    options: dict[str, Any] = {"timeout": 20, "last_call_timeout": 0, "etcd_prefix": prefix}
+    options: dict[str, Any] = {"timeout": 300, "last_call_timeout": 0, "etcd_prefix": prefix}
     handler = make(RendezvousParameters("etcd", etcd_server.get_endpoint(), "job", 1, 1, "::1", **options))
     handler.next_rendezvous()
     assert status()[1]["outcome"] is None

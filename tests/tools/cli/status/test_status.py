@@ -45,7 +45,7 @@ def test_status_follows_a_run_from_its_first_node_to_its_close(make: Make, statu
         assert {"a newcomer", "anybody", "time"} <= {one["who"] for one in told["next"]}
         member.shutdown()
         with pytest.raises(RendezvousClosedError):
-            waiting.result(10)
+            waiting.result(300)
     code, told, printed = status()
     assert (code, told["reachable"]) == (0, True)
     assert "a newcomer │ is turned away: closed" in printed
@@ -58,7 +58,7 @@ def test_status_shows_a_run_that_waits_for_a_node(make: Make, status: Status) ->
         meeting = pool.submit(first.next_rendezvous)
         becomes(lambda: "1 more node to join" in status()[1].get("awaited", ""))
         second.next_rendezvous()
-        assert meeting.result(10).world_size == 2
+        assert meeting.result(300).world_size == 2
     assert status()[1]["awaited"] == ""
 
 
@@ -67,7 +67,7 @@ def test_status_says_which_node_is_missing_and_since_when(make: Make, status: St
     with ThreadPoolExecutor(2) as pool:
         began = int(time.time())
         for meeting in [pool.submit(one.next_rendezvous) for one in (stays, goes)]:
-            meeting.result(20)
+            meeting.result(300)
         assert status()[1]["missing"] == []
         assert began <= status()[1]["since"] <= time.time()
         goes._rdzv_impl.leave()
@@ -84,7 +84,7 @@ def test_status_says_which_node_is_missing_and_since_when(make: Make, status: St
         assert "waiting nodes time out after join_timeout" in printed
         late = make(2, 2)
         late.next_rendezvous()
-        again.result(20)
+        again.result(300)
     assert status()[1]["missing"] == []
 
 
@@ -111,7 +111,7 @@ def test_all_runs_are_listed_and_measured(
 ) -> None:
     make(1, 1).next_rendezvous()
     for name in ("a%2Fb", "broken"):
-        http.call("PUT", f"{prefix}/run_{name}/rdzv/active_version", {"value": "x"}, time.monotonic() + 5)
+        http.call("PUT", f"{prefix}/run_{name}/rdzv/active_version", {"value": "x"}, time.monotonic() + 300)
     file = tmp_path / "runs.json"
     command = ["status", "--endpoint", etcd_server.get_endpoint(), "--prefix", prefix]
     assert main([*command, "--json", str(file)]) == 1
@@ -131,7 +131,7 @@ def test_all_runs_are_listed_and_measured(
 def test_a_key_in_the_place_of_a_directory_is_no_empty_run(
     status: Status, http: EtcdHttp, prefix: str, key: str
 ) -> None:
-    http.call("PUT", f"{prefix}/{key}", {"value": "x"}, time.monotonic() + 5)
+    http.call("PUT", f"{prefix}/{key}", {"value": "x"}, time.monotonic() + 300)
     code, told, printed = status()
     assert (code, told["broken"]) == (1, True)
     assert f"a key is in the place of the directory {prefix}/{key}" in printed
@@ -154,14 +154,14 @@ def test_the_missing_are_found_by_process_and_then_by_host() -> None:
 def test_a_broken_document_is_explained(make: Make, status: Status, http: EtcdHttp, prefix: str) -> None:
     make()
     key = f"{prefix}/run_job/rdzv/active_version"
-    http.call("PUT", key, {"value": "x\x1b[31m{"}, time.monotonic() + 5)
+    http.call("PUT", key, {"value": "x\x1b[31m{"}, time.monotonic() + 300)
     code, told, printed = status()
     assert (code, told["broken"], told["reachable"]) == (1, True, False)
     assert "broken: not a rendezvous document: no JSON" in printed
     assert "once no node is left, remove that key" in printed
     assert "\x1b" not in printed
-    http.call("DELETE", key, {}, time.monotonic() + 5)
-    http.call("PUT", key, {"dir": "true"}, time.monotonic() + 5)
+    http.call("DELETE", key, {}, time.monotonic() + 300)
+    http.call("PUT", key, {"dir": "true"}, time.monotonic() + 300)
     code, told, printed = status()
     assert (code, told["broken"]) == (1, True)
     assert "a directory is in the document's place" in printed
@@ -173,7 +173,7 @@ def test_a_state_that_the_model_cannot_reach_is_reported(
     member = make()
     member.next_rendezvous()
     key = f"{prefix}/run_job/rdzv/version_counter"
-    http.call("PUT", key, {"value": "0"}, time.monotonic() + 5)
+    http.call("PUT", key, {"value": "0"}, time.monotonic() + 300)
     code, told, printed = status()
     assert (code, told["reachable"]) == (1, False)
     assert "is above the version counter, 0" in printed

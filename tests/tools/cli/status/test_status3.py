@@ -31,7 +31,7 @@ def make3(server: EtcdServer, prefix: str) -> Iterator[Make3]:
     made: list[Etcd3RendezvousHandler] = []
 
     def one() -> Etcd3RendezvousHandler:
-        options: dict[str, Any] = {"timeout": 20, "last_call_timeout": 0, "etcd_prefix": prefix}
+        options: dict[str, Any] = {"timeout": 300, "last_call_timeout": 0, "etcd_prefix": prefix}
         parameters = RendezvousParameters("x", server.get_endpoint(), "job", 2, 2, local_addr="::1", **options)
         made.append(create_etcd3_handler(parameters))
         return made[-1]
@@ -55,7 +55,7 @@ def test_status_follows_a_run_from_its_first_node_to_its_close(make3: Make3, sta
         assert told["missing"] == []
         assert told["reachable"] is None, "nobody has judged that"
         second.next_rendezvous()
-        meeting.result(10)
+        meeting.result(300)
     _, told, printed = status()
     assert [(one["role"], one["alive"]) for one in told["members"]] == [("member 0", True), ("member 1", True)]
     assert 0 <= told["members"][0]["renewed_ago"] <= 10
@@ -72,7 +72,7 @@ def test_status_names_the_member_that_has_not_come_back(lives: bool, make3: Make
     """Their round is over and its document is gone, but a member that does not poll still has its lease."""
     handlers = make3(), make3()
     with ThreadPoolExecutor(2) as pool:
-        ranks = [meeting.result(20).rank for meeting in [pool.submit(one.next_rendezvous) for one in handlers]]
+        ranks = [meeting.result(300).rank for meeting in [pool.submit(one.next_rendezvous) for one in handlers]]
         stays, goes = sorted(handlers, key=lambda one: ranks[handlers.index(one)])
         lost = goes._rdzv_impl._worker.id
         if not lives:
@@ -85,7 +85,7 @@ def test_status_names_the_member_that_has_not_come_back(lives: bool, make3: Make
         assert missing.startswith(f"{host_of(lost)} (had rank 1 in protocol version ")
         assert missing in printed
         make3().next_rendezvous()
-        again.result(20)
+        again.result(300)
     assert status()[1]["missing"] == []
 
 
@@ -98,7 +98,7 @@ def test_what_somebody_else_wrote_below_a_run_hides_nothing(
         for tail in (b"", b"\xff"):
             name = f"{prefix}/{key}".encode() + tail
             written = {"key": b64encode(name).decode(), "value": b64encode(b"\xff").decode()}
-            assert isinstance(http.call("/kv/put", written, time.monotonic() + 5), Answer)
+            assert isinstance(http.call("/kv/put", written, time.monotonic() + 300), Answer)
     handlers = make3(), make3()
     with ThreadPoolExecutor(2) as pool:
         assert sorted(one.rank for one in pool.map(Etcd3RendezvousHandler.next_rendezvous, handlers)) == [0, 1]

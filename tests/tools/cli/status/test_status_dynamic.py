@@ -54,20 +54,20 @@ def node(side, backend, endpoint, size=2, run_id="job"):
 @pytest.mark.ci
 @pytest.mark.parametrize("side", [OURS, UPSTREAM])
 @pytest.mark.parametrize("backend", ["c10d", "etcd-v2"])
-@isolated(100)
+@isolated(300)
 def test_status_follows_a_run_from_its_first_node_to_its_close(side, backend, monkeypatch):
     monkeypatch.setattr(dynamic, "LOST", 600)
     with EtcdServer() if backend == "etcd-v2" else contextlib.nullcontext() as server:
         at = server.get_endpoint() if server else ENDPOINT
         first, second, spare = (node(side, backend, at) for _ in range(3))
         meeting = Attempt(first.next_rendezvous)
-        becomes(lambda: job(at).get("status") == "joinable", 30)
+        becomes(lambda: job(at).get("status") == "joinable")
         assert job(at)["state"] == ("1 of 2 nodes joined" if side == OURS else "1 node joined")
         assert job(at)["missing"] == []
         second.next_rendezvous()
-        assert meeting.returned(30)
+        assert meeting.returned(300)
         Attempt(spare.next_rendezvous)
-        becomes(lambda: len(job(at)["members"]) == 3, 30)
+        becomes(lambda: len(job(at)["members"]) == 3)
         members = job(at)["members"]
         assert [one["role"] for one in members] == ["member 0", "member 1", "waiting"]
         assert {one["who"].endswith("/plain") for one in members} == {side == UPSTREAM}
@@ -84,14 +84,14 @@ def test_status_follows_a_run_from_its_first_node_to_its_close(side, backend, mo
         assert job(at)["then"].startswith("the id is free again " + ("in " if server else "when the store has ended"))
 
 
-@isolated(60)
+@isolated(300)
 def test_a_member_that_is_gone_is_missing_until_it_is_replaced():
     stays, goes, new = (node(OURS, "c10d", ENDPOINT) for _ in range(3))
-    assert all(one.returned(30) for one in [Attempt(stays.next_rendezvous), Attempt(goes.next_rendezvous)])
+    assert all(one.returned(300) for one in [Attempt(stays.next_rendezvous), Attempt(goes.next_rendezvous)])
     goes._rdzv_impl.leave()
     assert (job(ENDPOINT)["status"], len(job(ENDPOINT)["missing"])) == ("final", 1)
     Attempt(stays.next_rendezvous)
-    becomes(lambda: job(ENDPOINT)["status"] == "joinable", 30)
+    becomes(lambda: job(ENDPOINT)["status"] == "joinable")
     assert (job(ENDPOINT)["awaited"], len(job(ENDPOINT)["missing"])) == ("1 more to join", 1)
     new.next_rendezvous()
     assert job(ENDPOINT)["missing"] == []
@@ -112,7 +112,7 @@ def test_clock_skew_makes_no_member_count_as_missing(ages, missing):
 
 
 @pytest.mark.parametrize("port", [PORT, pytest.param(12345, marks=pytest.mark.ci)])
-@isolated(60)
+@isolated(300)
 def test_a_store_on_any_port_is_only_read_and_no_pickle_is_run(port, tmp_path):
     class Marker:
         def __reduce__(self):
@@ -141,7 +141,7 @@ def test_a_store_on_any_port_is_only_read_and_no_pickle_is_run(port, tmp_path):
     assert not (tmp_path / "ran").exists()
 
 
-@isolated(60)
+@isolated(300)
 def test_a_store_that_cannot_list_its_keys(monkeypatch):
     """It ends the connection, as for each request that it does not know."""
 
@@ -160,7 +160,7 @@ def test_a_store_that_cannot_list_its_keys(monkeypatch):
 
 
 @pytest.mark.ci
-@isolated(60)
+@isolated(300)
 def test_an_unreachable_store_gets_a_one_line_error():
     code, _, printed = said("status", ENDPOINT)
     assert (code, "the store ends with it" in printed) == (2, True)
@@ -202,7 +202,7 @@ def test_status_reads_a_state_that_has_the_mark_of_our_backend(etcd_server):
     assert told["status"] != "broken"
 
 
-@isolated(100)
+@isolated(300)
 def test_gc_removes_the_rounds_of_runs_without_a_state(monkeypatch):
     """It keeps the rounds of a living run, whatever key its id maps to, and those of a run that begins meanwhile."""
     with EtcdServer() as server:

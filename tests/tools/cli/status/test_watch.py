@@ -50,7 +50,7 @@ def test_watch_follows_a_run_and_ctrl_c_ends_it(own_etcd: EtcdServer) -> None:
     assert errors == b""
 
 
-def _read_until(file: int, text: str, seconds: float = 60) -> None:
+def _read_until(file: int, text: str, seconds: float = 300) -> None:
     deadline, seen = time.monotonic() + seconds, b""
     while text.encode() not in seen:
         assert select.select([file], [], [], max(0.0, deadline - time.monotonic()))[0], (
