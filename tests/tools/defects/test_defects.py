@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from covered_ids import find_covered_ids
+from samples import slow_except
 
 from rallypoint.cli import defects
 from rallypoint.cli.main import main
@@ -27,8 +28,14 @@ def runner() -> Iterator[Runner]:
         yield one
 
 
+WITH_OWN_TESTS = ("etcd-v2", "store", "server")
+"""Each defect of these areas has a test with the marker ``covers``, so CI runs only one scenario of each area."""
+IN_CI = [defect for defect in DEFECTS.values() if defect.area not in WITH_OWN_TESTS]
+IN_CI += [next(defect for defect in DEFECTS.values() if defect.area == area) for area in WITH_OWN_TESTS]
+
+
 @pytest.mark.ci
-@pytest.mark.parametrize("defect", DEFECTS.values(), ids=list(DEFECTS))
+@pytest.mark.parametrize("defect", slow_except(DEFECTS.values(), *IN_CI), ids=lambda defect: defect.id)
 def test_our_class_passes_the_scenario(defect: Defect, runner: Runner) -> None:
     outcome = runner.run(defect.id, OURS, defect.bound)
     assert outcome.ok is not None, outcome.seen
@@ -86,7 +93,7 @@ scenario reproduces it, or to the reason why there is none."""
 
 
 def test_each_report_and_each_defect_is_covered_by_a_test() -> None:
-    rows = [defect.id for defect in DEFECTS.values() if defect.area in {"etcd-v2", "store", "server"}]
+    rows = [defect.id for defect in DEFECTS.values() if defect.area in WITH_OWN_TESTS]
     assert {*REPORTS, *rows} - find_covered_ids() == set()
 
 
