@@ -95,6 +95,11 @@ class IgnoresTheMaximum(RightHandler):
         parameters.max_nodes += 1
         super().__init__(parameters)
 
+    def form_round_if_due(self, state):
+        if state["rounds"]:  # On a busy machine, the last node could miss the last call.
+            self.parameters.min_nodes = self.parameters.max_nodes
+        super().form_round_if_due(state)
+
 
 @breaks("OneAddress", "node_is_killed")
 class KeepsItsFirstMasterAddress(RightHandler):

@@ -54,19 +54,7 @@ def test_groups_have_tokens_and_workers_have_outcomes():
     assert "rallypoint: " in cluster.timeline()
 
 
-def test_a_job_outlasts_faults_of_the_store_and_loses_a_node_without_power():
-    with RealCluster(JOB) as cluster:
-        start_two(cluster)
-        for kind in FaultKind.STORE_PAUSE, FaultKind.STORE_RESTART:
-            cluster.inject(Fault(kind, seconds=1))
-        for kind in FaultKind.CUT_STORE, FaultKind.LOSE_REPLY, FaultKind.DELAY_REPLY, FaultKind.PAUSE:
-            cluster.inject(Fault(kind, "A", 1))
-        cluster.inject(Fault(FaultKind.POWER_OFF, "B"))
-        until(cluster, lambda: cluster.training_nodes() == ["A"])
-        finish(cluster, A=0, B=-9)
-
-
-def test_a_guard_is_killed_alone():
+def test_a_job_outlasts_faults_of_a_guard_and_of_the_store_and_loses_a_node_without_power():
     def guards():
         return set(filter(_is_guard, tree.descendants(os.getpid())))
 
@@ -75,7 +63,13 @@ def test_a_guard_is_killed_alone():
         before = guards()
         cluster.inject(Fault(FaultKind.KILL_GUARD, "B"))
         until(cluster, lambda: len(before - guards()) == 1)
-        finish(cluster, A=0, B=0)
+        for kind in FaultKind.STORE_PAUSE, FaultKind.STORE_RESTART:
+            cluster.inject(Fault(kind, seconds=1))
+        for kind in FaultKind.CUT_STORE, FaultKind.LOSE_REPLY, FaultKind.DELAY_REPLY, FaultKind.PAUSE:
+            cluster.inject(Fault(kind, "A", 1))
+        cluster.inject(Fault(FaultKind.POWER_OFF, "B"))
+        until(cluster, lambda: cluster.training_nodes() == ["A"])
+        finish(cluster, A=0, B=-9)
 
 
 @pytest.mark.parametrize("backend", ["rallypoint-etcd3", "rallypoint-etcd", "rallypoint-etcd-v2"])

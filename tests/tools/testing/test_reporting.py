@@ -1,8 +1,6 @@
 """Failures, statistics, errors in schedules and progress are readable."""
 
 import re
-import subprocess
-import sys
 import traceback
 from dataclasses import replace
 from types import SimpleNamespace
@@ -10,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import Phase, settings
 
+from rallypoint.cli.main import main
 from rallypoint.testing import BackendTests, Fault, FaultKind, JobMachine, JobSpec, NodeSpec, Start, Violation, Wait
 from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
 from rallypoint.testing.reporting import NOT_REPEATED
@@ -89,11 +88,11 @@ def test_a_misspelt_field_of_a_schedule_is_an_error_and_a_note_is_not():
 
 
 @pytest.mark.ci
-def test_a_replay_says_that_it_has_skipped_the_fault_of_an_unknown_node(tmp_path):
+def test_a_replay_says_that_it_has_skipped_the_fault_of_an_unknown_node(tmp_path, capfd):
     file = tmp_path / "schedule.json"
     file.write_text(Schedule(JobSpec("rallypoint-c10d", 1, 1), (Start("N1"), Fault(FaultKind.KILL, "n1"))).dumps())
-    output = subprocess.check_output([sys.executable, "-m", "rallypoint", "replay", file], text=True, timeout=120)
-    assert "skipped the faults of 'n1'" in output
+    assert main(["replay", str(file)]) == 0
+    assert "skipped the faults of 'n1'" in capfd.readouterr().out
 
 
 def test_a_backend_whose_result_lacks_a_field_is_told_so():
