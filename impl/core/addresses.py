@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fcntl
 import ipaddress
-import logging
 import os
 import socket
 import struct
@@ -15,9 +14,10 @@ from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
+from rallypoint.impl.core.owner import get_logger
 from rallypoint.impl.core.retry import sleep_within
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 LOOKUP_PAUSE_S = 0.5
 LOOKUP_TIMEOUT_S = 30.0

@@ -5,16 +5,16 @@ It has the clocks and the pauses. Each decision about the rendezvous is in the p
 
 from __future__ import annotations
 
-import logging
 import os
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any, Generic, Protocol, TypeVar
 
 from rallypoint.impl.core import interruption
 from rallypoint.impl.core.leases import KEEPER, LeaseRenewer
 from rallypoint.impl.core.outage import OutageMemory
-from rallypoint.impl.core.owner import note_closed_run
+from rallypoint.impl.core.owner import get_logger, note_closed_run
 from rallypoint.impl.core.policy import Consultation
 from rallypoint.impl.core.retry import RETRY_PAUSE_S, retry_while_unavailable, sleep_within
 from rallypoint.impl.core.worker_store import WorkerStore
@@ -22,7 +22,7 @@ from rallypoint.model.core import waiting
 from rallypoint.model.core.waiting import LastCall, LastCallTimer, WaitForOthers
 from rallypoint.model.errors import Unavailable
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 LAST_CALL_POLL_S = 0.25
 WATCHED_WAIT_S = 10.0
@@ -98,6 +98,8 @@ class ProtocolDriver(Generic[R, W]):
     """
 
     agent_store: WorkerStore | None = None
+    waits: tuple[type, ...]
+    """The kinds of requests that wait for other nodes."""
 
     def __init__(self, client: Client, rules: R, machine: Machine[R, W], nobody: W) -> None:
         self.worker = self._idle_state = nobody
@@ -277,7 +279,9 @@ class ProtocolDriver(Generic[R, W]):
         return reply
 
     def _send_next_request(self, worker: W, until: float) -> Any:
-        return self.client.perform(self.machine.want(self.rules, worker), until)
+        request = self.machine.want(self.rules, worker)
+        with nullcontext() if isinstance(request, self.waits) else interruption.finishing_request():
+            return self.client.perform(request, until)
 
     def _enter_state(self, worker: W, on_step: Callable[[W], None]) -> W:
         # The TTL of a new lease may have begun with the first attempt of the request whose reply has come only now.

@@ -21,19 +21,19 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousParameters,
 )
 
-from rallypoint.impl.core.errors import AbortCheck, NoPlaceError, SupersededError, outcome_proved_by
+from rallypoint.impl.core.errors import AbortCheck, NoPlaceError, SupersededError, departure_error, outcome_proved_by
 from rallypoint.impl.core.interruption import interrupted_by
 from rallypoint.impl.core.leases import KEEPER
 from rallypoint.impl.core.options import DEFAULTS, Options, list_agent_options
 from rallypoint.impl.core.outage import OutageTolerance, retry_during_outage
-from rallypoint.impl.core.owner import OverdueError, Owner
+from rallypoint.impl.core.owner import OverdueError, Owner, get_logger
 from rallypoint.impl.core.policy import Consultation, JoinPolicy
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, REQUEST_TIMEOUT_S, AnyRendezvous
 from rallypoint.model.calls.machine import Kind, Start
-from rallypoint.model.core.run import SUCCEEDED, MembershipStatus, is_left_behind, shutdown_closes
+from rallypoint.model.core.run import STATUS_AFTER_LEAVE, SUCCEEDED, MembershipStatus, is_left_behind, shutdown_closes
 from rallypoint.model.core.waiting import REFUSAL_S
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 EXIT_BARRIER_KEY = "torchelastic/agent/terminal_state"
 EXIT_COUNT_KEY = f"{EXIT_BARRIER_KEY}/num_members"  # PyTorch's barrier counts the nodes that have reached it here.
@@ -72,6 +72,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         self._earlier_error = sys.exc_info()[1]
         if rdzv_impl.owner.state.has_departed:  # An earlier handler has left.
             rdzv_impl.owner = Owner()
+        self._owner = rdzv_impl.owner
 
     @property
     def rendezvous(self) -> _Rendezvous_co:
@@ -80,7 +81,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
     @property
     def has_joined(self) -> bool | None:
         """Whether the last attempt to join has succeeded. It is None before the first one."""
-        return self.rendezvous.owner.state.has_joined
+        return self._owner.state.has_joined
 
     @property
     def use_agent_store(self) -> bool:
@@ -158,6 +159,8 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
 
         During an outage of the store the answer is 0, so that healthy workers go on.
         """
+        if self._is_replaced:
+            return STATUS_AFTER_LEAVE.waiting
         with self._failures_recorded("num_nodes_waiting"):
             return self._outage.ask(self.membership_status, MembershipStatus(0, False, "")).waiting
 
@@ -177,7 +180,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         The members are told to join again. Any thread may call this: a ``next_rendezvous`` that waits, or comes later,
         raises ``RendezvousClosedError``. The host of a TCPStore goes on serving it until ``shutdown`` returns.
         """
-        if not self._has_agent:
+        if not (self._has_agent or self._is_replaced):
             self.rendezvous.depart(Kind.LEAVE, self._release)
 
     def shutdown(self) -> bool:
@@ -195,11 +198,12 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         Returns:
             False if the store has not answered in time. The log says why.
         """
-        if self._has_agent:
+        if self._has_agent or self._is_replaced:
             return True
         run, error = self.rendezvous, None if sys.exc_info()[1] is self._earlier_error else sys.exc_info()[1]
+        is_overdue = None if run.hosts_store else self._is_shutdown_overdue
         try:
-            run.call(Kind.SHUTDOWN, lambda start: self._shut_down(start, error), self._is_shutdown_overdue)
+            run.call(Kind.SHUTDOWN, lambda start: self._shut_down(start, error), is_overdue)
         except OverdueError:
             logger.warning("shutdown: run %r: %s refuses connections or does not answer", self.run_id, run.where)
             return False
@@ -223,7 +227,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
     def _is_shutdown_overdue(self, seconds: float) -> bool:
         """Closing takes up to three steps: to look for the others, to mark a success, and to write."""
         run = self.rendezvous
-        if seconds < REFUSAL_S or run.hosts_store:
+        if seconds < REFUSAL_S:
             return False
         return seconds > 3 * (run.closing_timeout + run.slack) + REQUEST_TIMEOUT_S or run.is_store_refusing()
 
@@ -238,6 +242,11 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
     @property
     def _has_agent(self) -> bool:
         return self.rendezvous.has_agent
+
+    @property
+    def _is_replaced(self) -> bool:
+        """Whether this handler has left, and a new one uses its rendezvous."""
+        return self._owner is not self.rendezvous.owner
 
     def _mark_success(self) -> None:
         """Create the key of PyTorch's exit barrier, as a sign that the job has succeeded.
@@ -256,7 +265,8 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         retry_during_outage(mark, run.closing_timeout, run.where)
 
     def _close_without_agent(self, start: Start, outcome: str) -> None:
-        run, is_member, is_new = self.rendezvous, start.is_member, start.is_new
+        run, is_new = self.rendezvous, start.is_new
+        is_member = start.is_member and run.is_member  # At the interpreter's exit, a finalizer has withdrawn it.
         closes = shutdown_closes(
             is_member=is_member, is_new=is_new, goes_on_without_it=lambda: not outcome and self._is_left_behind()
         )
@@ -278,6 +288,8 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
 
     def _join(self, timeout: float | None, **worker_store: Any) -> RendezvousInfo:
         """No line may run after a success, because Ctrl-C there would leave a member whose rank nobody has."""
+        if self._is_replaced:
+            raise departure_error(self.run_id)
         try:
             return self.rendezvous.join(lambda: self._become_member(timeout, worker_store))
         except Exception:

@@ -18,25 +18,32 @@ class Interrupted(BaseException):
 
 
 class Interruption:
-    """Once it is set, each wait of the thread that is ``interrupted_by`` it raises ``Interrupted``."""
+    """Once it is set, each wait of the thread that is ``interrupted_by`` it raises ``Interrupted``.
+
+    Only an urgent one ends a wait that is ``finishing_request``.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._is_set = False
+        self._is_set = self._is_urgent = False
         self._wake: Callable[[], object] | None = None
+        self.is_finishing = False
 
-    def set(self) -> None:
+    def set(self, *, is_urgent: bool) -> None:
         with self._lock:
-            self._is_set = True
-            if self._wake is not None:
+            self._is_set, self._is_urgent = True, self._is_urgent or is_urgent
+            if self._wake is not None and self._is_due():
                 self._wake()
 
     def wake_with(self, wake: Callable[[], object] | None) -> None:
         """Say what ends the thread's present wait. Raises Interrupted."""
         with self._lock:
-            self._wake = None if self._is_set else wake
-            if self._is_set:
+            self._wake = None if self._is_due() else wake
+            if self._is_due():
                 raise Interrupted
+
+    def _is_due(self) -> bool:
+        return self._is_urgent or (self._is_set and not self.is_finishing)
 
 
 @contextmanager
@@ -47,6 +54,17 @@ def interrupted_by(interruption: Interruption | None) -> Iterator[None]:
         yield
     finally:
         _of_thread.interruption = outer
+
+
+@contextmanager
+def finishing_request() -> Iterator[None]:
+    """Wait for the reply to a request that may write. A departure that overtook it would leave that write behind."""
+    interruption = getattr(_of_thread, "interruption", None) or Interruption()
+    interruption.is_finishing = True
+    try:
+        yield
+    finally:
+        interruption.is_finishing = False
 
 
 def wait(block: Callable[[], _T], wake: Callable[[], object]) -> _T:

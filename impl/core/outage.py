@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Callable, Iterator
@@ -12,9 +11,10 @@ from typing import TypeVar
 from torch.distributed import DistNetworkError
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
 
+from rallypoint.impl.core.owner import get_logger
 from rallypoint.impl.core.retry import RETRY_PAUSE_S, sleep_within
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 POLL_TIMEOUT_S = 2.0  # For a request that an agent repeats anyway, and that must not keep it from its workers.
 

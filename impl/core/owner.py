@@ -3,12 +3,16 @@
 A caller only posts an event and waits for its answer, both through a ``SimpleQueue``. It holds no lock meanwhile, so
 Ctrl-C or a signal handler may come at any line. Other threads, in which Python runs no signal handler, step the machine
 and run the operations. They end with their work, so a handler has no thread of its own between two calls.
+
+``Thread.start`` takes locks that a signal handler could find held, so a caller starts only a bare thread. Where no
+thread can run any more, as at the interpreter's exit, the caller does all the work itself.
 """
 
 from __future__ import annotations
 
 import _thread
 import contextvars
+import logging
 import os
 import sys
 import threading
@@ -54,7 +58,8 @@ class _Pending:
         self.caller = threading.get_ident()
         self.operation: Callable[[Start], Any] | None = partial(contextvars.copy_context().run, operation)
         self.interruption = interruption.Interruption()
-        self.mailbox: SimpleQueue[Answer | Refuse | _Question] = SimpleQueue()
+        self.mailbox: SimpleQueue[Answer | Refuse | _Question | logging.LogRecord] = SimpleQueue()
+        self.is_abandoned = False
         self.start: Start | None = None
         self.result: Any = None
         self.error: BaseException | None = None
@@ -66,21 +71,15 @@ class _Process:
 
     def __init__(self, calls: machine.Calls) -> None:
         self.calls = calls
-        self.threads: deque[threading.Thread] = deque(maxlen=2)
-        """Those that have run the last turns: a departure, and the join that it has interrupted."""
-        self._inbox: SimpleQueue[machine.Event] = SimpleQueue()
+        self.inbox: SimpleQueue[machine.Event] = SimpleQueue()
         self._lock = threading.Lock()
+        self._last_turns: deque[threading.Thread] = deque(maxlen=2)
 
-    def post(self, event: machine.Event) -> None:
-        """``Thread.start`` takes locks that a signal handler could find held, so this starts a bare thread."""
-        self._inbox.put(event)
-        _run_apart(lambda work: _thread.start_new_thread(work, ()), self._take_events)
-
-    def _take_events(self) -> None:
+    def take_events(self) -> None:
         effects = []
         with self._lock, suppress(Empty):
             while True:
-                self.calls, more = machine.step(self.calls, self._inbox.get_nowait())
+                self.calls, more = machine.step(self.calls, self.inbox.get_nowait())
                 effects += more
                 for adopt in (_pending(it.call).adopt for it in more if isinstance(it, Adopt)):
                     assert adopt is not None
@@ -88,13 +87,39 @@ class _Process:
         for effect in effects:
             pending = _pending(effect.call)
             if isinstance(effect, Start):
-                pending.start = effect
-                _run_apart(_start_thread, partial(self._operate, pending, effect))
+                self._start(pending, effect)
             elif isinstance(effect, machine.Interrupt):
-                pending.interruption.set()
+                pending.interruption.set(is_urgent=pending.is_abandoned)
             elif not isinstance(effect, Adopt):
                 pending.operation = pending.adopt = pending.start = None  # A dropped handler must be freed at once.
                 pending.mailbox.put(effect)
+
+    def abandon(self, call: Call, withdraw: Callable[[], None], answers: SimpleQueue[Any]) -> None:
+        _pending(call).is_abandoned = True
+        withdrawal = _Pending(_pending(call).owner, lambda _: withdraw())
+        withdrawal.mailbox, withdrawal.is_abandoned = answers, True
+        self.inbox.put(Abandoned(call, Call(Kind.WITHDRAW, withdrawal)))
+        self.take_events()
+
+    def join_threads(self) -> None:
+        """Wait for the threads of a departure that was answered, and of the join that it has interrupted."""
+        for thread in tuple(self._last_turns):
+            thread.join(WAKE_INTERVAL_S)
+
+    def _start(self, pending: _Pending, start: Start) -> None:
+        def operate() -> None:
+            self._operate(pending, start)
+            if start.call in self.calls.turns and thread.ident == threading.get_ident():
+                self._last_turns.append(thread)
+            self.inbox.put(Finished(start.call, start.epoch, pending.error is None, pending.adopt is not None))
+            self.take_events()
+
+        pending.start, thread = start, threading.Thread(target=operate, name="rallypoint-call", daemon=True)
+        if not sys.is_finalizing():
+            with suppress(RuntimeError):
+                thread.start()
+                return
+        operate()
 
     def _operate(self, pending: _Pending, start: Start) -> None:
         assert pending.operation is not None
@@ -104,10 +129,6 @@ class _Process:
                 pending.result = _as_part_of(pending, partial(pending.operation, start))
         except BaseException as error:
             pending.error = error
-        if start.call in self.calls.turns and threading.get_ident() != pending.caller:
-            self.threads.append(threading.current_thread())
-        self._inbox.put(Finished(start.call, start.epoch, pending.error is None, pending.adopt is not None))
-        self._take_events()
 
 
 class Owner:
@@ -143,16 +164,20 @@ class Owner:
             assert outer.start is not None
             return operation(outer.start)
         process, pending = self._process, _Pending(self, operation)
+        withdrawn: SimpleQueue[Any] = SimpleQueue()
         call, is_delivered = Call(kind, pending), False
+        start_thread = _call_here if sys.is_finalizing() else _thread.start_new_thread
         try:
-            process.post(Called(call))
+            process.inbox.put(Called(call))
+            try:
+                start_thread(process.take_events, ())
+            except RuntimeError:
+                process.take_events()
             answer = _await_answer(pending, is_overdue)
             if kind in machine.DEPARTURES:
-                for thread in tuple(process.threads):
-                    thread.join(WAKE_INTERVAL_S)
+                process.join_threads()
             if isinstance(answer, Refuse):
-                is_delivered = True
-                raise DepartedError
+                pending.error = DepartedError()
             if pending.error is not None:
                 is_delivered = True
                 raise pending.error
@@ -160,10 +185,14 @@ class Owner:
             return result
         except BaseException:
             if not is_delivered:
-                _of_thread.pending, withdrawal = outer, _Pending(self, lambda _: withdraw())
-                process.post(Abandoned(call, Call(Kind.WITHDRAW, withdrawal)))
+                _of_thread.pending = outer
+                try:  # No function of Python may come before this call, because a second signal would raise in it.
+                    start_thread(process.abandon, (call, withdraw, withdrawn))
+                except RuntimeError:
+                    process.abandon(call, withdraw, withdrawn)
                 with suppress(Empty):
-                    withdrawal.mailbox.get(timeout=WITHDRAWAL_WAIT_S)
+                    withdrawn.get(timeout=WITHDRAWAL_WAIT_S)
+                    process.join_threads()
             pending.error = None  # Its traceback has this frame.
             raise
 
@@ -173,6 +202,16 @@ class Owner:
             parent = list(self._processes.values())[-1]
             process = self._processes.setdefault(os.getpid(), _Process(machine.forked(parent.calls)))
         return process
+
+
+def get_logger(name: str) -> logging.Logger:
+    """Return a logger whose records from an operation are written by the thread that waits for that.
+
+    The caller may be a signal handler that has interrupted a log line, and then no other thread can write one.
+    """
+    logger = logging.getLogger(name)
+    logger.addFilter(_is_logged_here)
+    return logger
 
 
 def ask_caller(ask: Callable[[], _T]) -> _T:
@@ -191,18 +230,29 @@ def note_closed_run(adopt: Callable[[], None]) -> None:
     _of_thread.pending.adopt = adopt
 
 
+def _is_logged_here(record: logging.LogRecord) -> bool:
+    pending: _Pending | None = getattr(_of_thread, "pending", None)
+    if pending is None or pending.is_abandoned or pending.caller == threading.get_ident():
+        return True
+    pending.mailbox.put(record)
+    return False
+
+
 def _await_answer(pending: _Pending, is_overdue: Callable[[float], bool] | None) -> Answer | Refuse:
     began = time.monotonic()
     while True:
         try:
             message = pending.mailbox.get(timeout=WAKE_INTERVAL_S)
         except Empty:
-            if is_overdue is not None and is_overdue(time.monotonic() - began):
+            if sys.is_finalizing() or (is_overdue is not None and is_overdue(time.monotonic() - began)):
                 raise OverdueError from None
             continue
-        if not isinstance(message, _Question):
+        if isinstance(message, Answer | Refuse):
             return message
-        message.replies.put(_as_part_of(pending, message.ask))
+        if isinstance(message, _Question):
+            message.replies.put(_as_part_of(pending, message.ask))
+        else:
+            logging.getLogger(message.name).handle(message)
 
 
 def _as_part_of(pending: _Pending, work: Callable[[], _T]) -> _T:
@@ -218,14 +268,5 @@ def _pending(call: Call) -> _Pending:
     return call.id
 
 
-def _start_thread(work: Callable[[], None]) -> None:
-    threading.Thread(target=work, name="rallypoint-call", daemon=True).start()
-
-
-def _run_apart(start: Callable[[Callable[[], None]], object], work: Callable[[], None]) -> None:
-    """Do the work in a new thread. If none can run any more, as at the interpreter's exit, do it in this one."""
-    if not sys.is_finalizing():
-        with suppress(RuntimeError):
-            start(work)
-            return
-    work()
+def _call_here(function: Callable[..., object], arguments: tuple[Any, ...]) -> None:
+    function(*arguments)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Callable
@@ -11,10 +10,10 @@ from typing import Protocol
 
 from torch.distributed.elastic.rendezvous import RendezvousError
 
-from rallypoint.impl.core.owner import ask_caller
+from rallypoint.impl.core.owner import ask_caller, get_logger
 from rallypoint.model.core.waiting import LastCall
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 class Watchdog:

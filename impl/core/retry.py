@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable
 from typing import TypeVar
 
 from rallypoint.impl.core.interruption import sleep
+from rallypoint.impl.core.owner import get_logger
 from rallypoint.model.errors import Unavailable
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 RETRY_PAUSE_S = 0.2  # seconds between two attempts of a worker while its store cannot be reached
 BACKOFF_PAUSES_S = (0.02, 0.05, 0.1, 0.2, 0.5)  # and of an operation on keys; the last one from then on

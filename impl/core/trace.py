@@ -10,7 +10,6 @@ import contextlib
 import errno
 import functools
 import json
-import logging
 import os
 import secrets
 import socket
@@ -20,9 +19,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict, fields
 from typing import Any, NamedTuple
 
+from rallypoint.impl.core.owner import get_logger
 from rallypoint.model.errors import UnusableError
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 TRACE_VARIABLE = "RALLYPOINT_TRACE"
 MEET = "meet"  # the worker's machine

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import inspect
 import json
-import logging
 import threading
 import time
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from torch.distributed.elastic.rendezvous import RendezvousStateError, Rendezvou
 
 from rallypoint.impl.core.leases import KEEPER
 from rallypoint.impl.core.options import parse_ttl
+from rallypoint.impl.core.owner import get_logger
 from rallypoint.impl.core.rendezvous import Rendezvous
 from rallypoint.impl.core.retry import RETRY_PAUSE_S, retry_while_unavailable, sleep_within
 from rallypoint.impl.etcd.client import EtcdV2
@@ -31,7 +31,7 @@ from rallypoint.model.etcd import document as docs
 from rallypoint.model.etcd.store import ALREADY_EXISTS
 from rallypoint.model.etcd.worker import Lease, Rules, Worker, active_version_key
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 @dataclass

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import codecs
 import hashlib
-import logging
 import re
 import socket
 import ssl
@@ -17,9 +16,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
+from rallypoint.impl.core.owner import get_logger
 from rallypoint.model.errors import UnusableError
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 _Result = TypeVar("_Result")
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import re
 import ssl
 import time
@@ -11,6 +10,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple, TypeVar
 
+from rallypoint.impl.core.owner import get_logger
 from rallypoint.impl.transport.connections import (
     Alarm,
     ClosedWithoutReplyError,
@@ -29,7 +29,7 @@ from rallypoint.impl.transport.latency import LATENCY_AFTER_TIMEOUT_S, Latency
 from rallypoint.impl.transport.watches import WatchHealth
 from rallypoint.model.errors import Unavailable, UnusableError
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 ATTEMPT_TIMEOUT = 5.0  # seconds for one request
 MIN_BYTES_PER_SECOND = 500_000  # bytes of a large request that etcd may take in a second

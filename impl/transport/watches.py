@@ -14,11 +14,12 @@ Without one, a call of the store or of the backend can take longer, and fails if
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 
-logger = logging.getLogger(__name__)
+from rallypoint.impl.core.owner import get_logger
+
+logger = get_logger(__name__)
 
 POLL_INTERVAL_S = 0.2
 WATCH_REPLY_S = 0.5  # How long a fast etcd may take to confirm a watch, or to report a past event.

@@ -125,10 +125,9 @@ class AwaitKey:
 
 @dataclass(frozen=True)
 class Idle:
-    """Let time pass after ``Settle``, while no member joins again. For ``outage_s``, no node reaches the store."""
+    """Let time pass after ``Settle``, while no member joins again."""
 
     seconds: float
-    outage_s: float = 0
 
 
 class Ending(str, Enum):
@@ -174,7 +173,7 @@ class Deliver:
 
 
 class Act(str, Enum):
-    """What a bare handler does in a race or during an outage."""
+    """What a bare handler does in a race."""
 
     JOIN = "next_rendezvous"
     COUNT_WAITING = "num_nodes_waiting"
@@ -231,43 +230,9 @@ class Overtake:
     rival_call: Act
 
 
-@dataclass(frozen=True)
-class Meet:
-    """Let the simulated bare handlers that have options of their own join, ``gap_s`` apart, and time their calls."""
-
-    gap_s: float = 0
-    has_false_start: bool = False
-    """Whether the node that completes the minimum first leaves again for a moment."""
-
-
-@dataclass(frozen=True)
-class Absence:
-    """Pause a simulated member or cut it off, until just before it can be lost, or until the others must know."""
-
-    node: str
-    kind: FaultKind
-    is_brief: bool
-
-
-@dataclass(frozen=True)
-class Outage:
-    """Cut a simulated bare handler off during a call, until just before the call's time limit, or beyond it."""
-
-    node: str
-    call: Act
-    kind: FaultKind
-    is_brief: bool
-
-
-@dataclass(frozen=True)
-class StandStill:
-    """Pause all simulated bare handlers, until their leases and the round that they are forming must have expired."""
-
-
-TimedStep: TypeAlias = Meet | Absence | Outage | StandStill
 CallingStep: TypeAlias = Call | Ask | Leave | AwaitTimeout | AwaitKey | Idle | End | Overtake
 RacingStep: TypeAlias = Begin | Proceed | Conclude
-HandlerStep: TypeAlias = CallingStep | RacingStep | TimedStep | Advance | Recover | Race | Reuse | Delay | Deliver
+HandlerStep: TypeAlias = CallingStep | RacingStep | Advance | Recover | Race | Reuse | Delay | Deliver
 Step: TypeAlias = Start | Fault | Wait | Settle | Finish | HandlerStep
 
 

@@ -109,6 +109,8 @@ def _validate_handlers(schedule: Schedule) -> None:
     if schedule.job.endpoints not in (1, 2):
         raise ValueError("job.endpoints: a node has 1 or 2 endpoints")
     for index, step in enumerate(schedule.steps):
+        if isinstance(step, Start) and step.spec.conf:
+            raise ValueError(f"steps[{index}].start.spec.conf: all bare handlers have the options of job.conf")
         if isinstance(step, Begin):
             check_choice(step.losses, [symptom.value for symptom in Symptom], f"steps[{index}].begin.losses")
             if step.skipped > MAX_SKIPPED:

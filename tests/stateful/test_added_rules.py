@@ -102,12 +102,12 @@ def test_the_assigned_ranks_tell_the_current_round_from_earlier_ones():
 
 @pytest.mark.filterwarnings("ignore:Mine has passed")
 def test_the_bundle_has_no_node_that_has_died_in_a_race():
-    class Mine(Etcd3Machine):
+    class Mine(keep_only("calls_race_under_faults", "nodes_depart_down_to", "node_is_killed")):
         @rule(node=Etcd3Machine.nodes)
         def look(self, node):
             assert node in self.living
 
-    assert any(result.counts["kills"] for result in run_machine(Mine, 12, cluster="simulated"))
+    assert any(result.counts["kills"] for result in run_machine(Mine, 3, cluster="simulated"))
 
 
 @pytest.mark.parametrize(

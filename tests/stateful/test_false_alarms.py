@@ -113,27 +113,11 @@ def test_a_trace_is_valid_if_a_revived_lease_gets_one_key_before_a_late_write_cr
     state.teardown()
 
 
-def test_lost_heartbeats_right_after_an_absence_may_end_a_round():
-    state = EtcdMachine()
-    [node] = state.run_begins((1, 4), 0, ROUND, "simulated", heartbeat="default")
-    state.member_is_away(node=node, how="cut store", is_brief=False, then=0)
-    state.calls_race_under_faults([(0, "renew", 0, ["next: lost"] * 7)])
-    state.teardown()
-
-
 def test_a_trace_is_valid_if_a_departure_overtakes_a_question():
     state = EtcdMachine()
     state.run_begins((3, 4), 0, ROUND, "simulated", timing=12)
     question = ("all", "num_nodes_waiting", 0, ["next: held for 1 step", "next: held for 1 step", "next: reply lost"])
     state.calls_race_under_faults([("all", "leave", 0, ["next: held for 2 steps"]), question], then=0)
-    state.teardown()
-
-
-def test_with_skewed_clocks_a_heartbeat_counts_from_when_it_is_read():
-    state = EtcdV2Machine()
-    job = {"timing": 118, "members": 3, "endpoints": 2, "heartbeat": "default", "earlier_job": "state lost"}
-    state.run_begins((2, 4), 3, 3, "simulated", hosts="skewed clocks", **job)
-    state.guests_outlast_their_timeouts(absence="pause", count=3, gap=0, last_call=2, stay=650)
     state.teardown()
 
 
@@ -152,15 +136,6 @@ def test_a_member_of_a_mixed_round_that_leaves_while_it_joins_again_lets_its_old
     state.pytorch_node_joins(then=ROUND)
     state.node_runs_ahead(node=first, requests=1, then=0)
     state.node_leaves(node=first, then=ROUND)
-    state.teardown()
-
-
-def test_a_lost_heartbeat_right_after_a_restart_of_etcd_may_end_the_round():
-    state = EtcdMachine()
-    *_, last = state.run_begins((1, 1), 3, ROUND, "simulated", endpoints=2, route="no events")
-    state.member_is_away(last, "pause", is_brief=False, then=ROUND)
-    state.etcd_restarts(then=0)
-    state.calls_race_under_faults([(0, "renew", 0, ["next: late by 5 requests"])], then=ROUND)
     state.teardown()
 
 
@@ -190,14 +165,6 @@ def test_a_join_of_pytorchs_handler_is_not_kept_from_its_turn_until_it_fails():
     state.run.perform(Wait(90))
     assert newcomer.call == Method.JOIN
     state.teardown()
-
-
-def test_a_member_whose_request_a_race_has_held_may_wait_longer_for_a_silent_node():
-    state = EtcdV2Machine()
-    state.run_begins((1, 4), 0, ROUND, "simulated", endpoints=2)
-    state.calls_race_under_faults([(0, "next_rendezvous", 0, ["next: held for 1 step"]), ("pytorch", "renew", 0, [])])
-    state.teardown()
-    assert state.cluster.counts["mixed groups"]
 
 
 def test_the_failure_of_a_node_that_has_shut_down_need_not_become_the_outcome():

@@ -37,11 +37,11 @@ CLOSED = {**FINAL, "status": "closed"}
 class Story:
     """Records what a test says that nodes have done on etcd's v2 API. Each event takes a millisecond."""
 
-    def __init__(self, kind=OURS, tolerated=()):
+    def __init__(self, kind=OURS, tolerated=(), is_simulated=True):
         self.now, self.state, self.leases = 0.0, None, ("/a", "/b")
         job = JobSpec("rallypoint-etcd", 1, 3, kind=kind)
         self.protocol = EtcdProtocol(SimpleNamespace(prefix="/p", get=self._get), "x", job, lambda: self.now)
-        self.history = HandlerHistory(self.protocol)
+        self.history = HandlerHistory(self.protocol, is_simulated=is_simulated)
         self.checker = PromiseChecker(self.history, (), tolerated)
 
     @property
@@ -245,7 +245,7 @@ def test_the_node_that_has_closed_a_run_forever_is_responsible(closer, expected)
     story = Story()
     story.write(story.node(), FROZEN, FINAL)
     story.close(story.node(closer))
-    story.record(on.Aged, story.history.store, story.history.store, 3, is_due=True)
+    story.record(on.Aged, story.history.store, 3)
     assert story.verdict == expected
 
 
@@ -324,6 +324,45 @@ def test_a_group_that_gathers_other_values_is_a_violation(result):
     assert story.verdict == "Group"
 
 
+@pytest.mark.parametrize(
+    ("earlier", "expected"),
+    [
+        ((), "LeavingLeaves"),
+        (("late write of the lease",), ""),
+        (("late write of another key",), "LeavingLeaves"),
+        (("slow departure",), ""),
+        (("slow departure", "new lease"), "LeavingLeaves"),
+        (("troubled join",), ""),
+        (("troubled join", "new lease"), "LeavingLeaves"),
+    ],
+)
+def test_a_node_may_leave_only_a_lease_that_it_has_given_up_on_or_that_has_come_back(earlier, expected):
+    story = Story()
+    node, timeout = story.node(), CallError("RendezvousTimeoutError", "")
+    events = {
+        "new lease": lambda: story.record(on.Wrote, node, False, False, lease="/a"),
+        "late write of the lease": lambda: story.record(on.Wrote, node, True, False, revives_lease=True),
+        "late write of another key": lambda: story.record(on.Wrote, node, True, False),
+        "slow departure": lambda: story.record(on.Left, node, story.now - 2, has_lease=True),
+        "troubled join": lambda: story.record(
+            on.Ended, node, story.begin(node, deadline=0), timeout, story.history.store, was_troubled=True
+        ),
+    }
+    for name in "new lease", *earlier:
+        events[name]()
+    story.record(on.Left, node, story.now + 0.001, has_lease=True)
+    assert story.verdict == expected
+
+
+def test_a_busy_machine_may_end_a_real_round():
+    for is_simulated, expected in (True, "ToldForNothing"), (False, ""):
+        story = Story(is_simulated=is_simulated)
+        story.find(FINAL)
+        story.join(story.node()), story.join(story.node(), rank=1)
+        story.find(None)
+        assert story.verdict == expected
+
+
 # --- nodes use what they get, as a user would ---------------------------------------------------------------------
 
 
@@ -348,7 +387,6 @@ class GivesUpWaitsEarly(EtcdRendezvousHandler):
     [
         ("simulated", "", "OneAddress"),
         ("simulated", "OneAddress", "Group.*ConnectionRefused"),
-        pytest.param("real", "", "OneAddress", marks=pytest.mark.slow),
         ("real", "OneAddress", "Group.*ConnectionRefused"),
     ],
 )
@@ -364,16 +402,15 @@ def test_a_new_rank_0_that_publishes_the_address_of_the_old_one_is_found(cluster
 
 @pytest.mark.ci
 @pytest.mark.parametrize("machine", [EtcdMachine, Etcd3Machine, EtcdV2Machine])
-def test_a_wait_stays_pending_across_later_rules_and_a_round_lasts_for_hours(machine):
+def test_a_wait_stays_pending_across_later_rules(machine):
     state = machine()
-    state.run_begins((2, 2), 0, ROUND, "simulated", heartbeat="default", hours=3)
+    state.run_begins((2, 2), 0, ROUND, "simulated", heartbeat="default")
     state.worker_waits_for_a_key("N1", 1800, 0)
     state.etcd_restarts(ROUND)
     assert state.cluster.nodes["N1"].running
     state.teardown()
     history = state.cluster.history
     assert not history.end_of(history.calls("await_key")[0]).error
-    assert history.of(on.RoundWatched)[-1].time > 3 * 3600
 
 
 @pytest.mark.ci
@@ -381,7 +418,7 @@ def test_a_wait_that_gives_up_during_a_later_rule_is_found():
     with closing(type("Planted", (EtcdMachine,), {"handler_class": GivesUpWaitsEarly})()) as state:
         state.run_begins((2, 2), 0, ROUND, "simulated")
         state.worker_waits_for_a_key("N0", 1800, 0)
-        state.nothing_happens(7, 0)
+        state.nothing_happens(7)
         with pytest.raises(Violation, match="the wait to last until its timeout"):
             state.zero_promises_are_broken()
 

@@ -9,7 +9,7 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
-from handler_jobs import outcome, play_all, schedule
+from handler_jobs import outcome, play, schedule
 from planted_machines import find_failure, invariant_that_failed, with_bug
 from samples import sized
 
@@ -34,7 +34,7 @@ SOME_JOB = f"start ours, {'advance 0 request, ' * 3}start ours, {'advance 1 requ
 @pytest.fixture(scope="module")
 def played() -> RecordedRun:
     """One correct run."""
-    [result] = play_all({"": schedule((2, 3), SOME_JOB, last_call=1)}).values()
+    result = play(schedule((2, 3), SOME_JOB, last_call=1))
     assert outcome(result) == HOLDS
     return result.runs[0]
 

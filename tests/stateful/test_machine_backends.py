@@ -1,7 +1,7 @@
 """Bare handlers on each backend: every fault takes effect, planted bugs are found, and so are PyTorch's defects."""
 
 import pytest
-from handler_jobs import C10D, ETCD, ETCD3, ETCD_V2, counts_below, outcome, play_all, schedule, with_ttl
+from handler_jobs import C10D, ETCD, ETCD3, ETCD_V2, counts_below, outcome, play, play_all, schedule, with_ttl
 from samples import slow_except
 
 from rallypoint.testing.handlers import agents
@@ -20,7 +20,7 @@ def patient(monkeypatch):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("backend", slow_except([ETCD3, C10D, ETCD_V2], ETCD3, C10D))
+@pytest.mark.parametrize("backend", slow_except([ETCD3, ETCD_V2], ETCD3))
 def test_a_run_with_every_kind_of_fault_keeps_the_invariants(backend):
     steps = (
         f"{TWO}, meet 0, lose_request 0, lose_reply 0 1, lose_reply 0 2, lose_reply 1 1, run, cut 1, stop 0, wait, "
@@ -52,33 +52,21 @@ PLANTED = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("backend", slow_except([ETCD3, C10D, ETCD_V2], ETCD3))
+@pytest.mark.ci
+@pytest.mark.parametrize("backend", [ETCD3, ETCD_V2])
 def test_planted_bugs_are_found(backend):
-    found = outcomes({bug: schedule((2, 2), steps, backend=backend, fault=bug) for bug, (_, steps) in PLANTED.items()})
-    assert {bug: text.split()[0] for bug, text in found.items()} == {bug: name for bug, (name, _) in PLANTED.items()}
+    for bug, (invariant, steps) in PLANTED.items():
+        assert outcome(play(schedule((2, 2), steps, backend=backend, fault=bug))).split()[0] == invariant, bug
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("backend", [ETCD, *(pytest.param(it, marks=pytest.mark.slow) for it in (ETCD3, C10D))])
-def test_a_job_has_not_recovered_until_all_are_members_and_renew(backend, monkeypatch):
-    monkeypatch.setattr(agents, "RECOVERY_S", 6.0)
-    schedules = {
-        "never_renewed": schedule((1, 1), "start ours", backend=backend, fault="never_renewed"),
-        "never_told": schedule((1, 2), "start ours, run, start ours", backend=backend, fault="never_told", last_call=1),
-    }
-    if backend != C10D:  # A lease that ended within the test would break another promise first.
-        schedules = {bug: with_ttl(it, 15) for bug, it in schedules.items()}
-    assert outcomes(schedules) == dict.fromkeys(schedules, "EventuallyFinal")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("backend", [ETCD3, C10D])
-def test_a_write_that_compares_nothing_is_found(backend):
-    """Which invariant objects first depends on who overwrites whom."""
-    steps = "start ours, advance 0 end, start ours, start ours, advance 1 end, advance 2 end, kill 1"
-    results = play_all({bug: schedule((2, 2), steps, backend=backend, fault=bug) for bug in (None, "compare_dropped")})
-    assert [result.verdict for result in results.values()] == ["holds", "violated"]
+@pytest.mark.ci
+@pytest.mark.parametrize("backend", [ETCD, ETCD3])
+def test_a_job_has_not_recovered_until_all_are_members_and_renew(backend):
+    for given in (
+        schedule((1, 1), "start ours", backend=backend, fault="never_renewed"),
+        schedule((1, 2), "start ours, run, start ours", backend=backend, fault="never_told", last_call=1),
+    ):
+        assert outcome(play(with_ttl(given, 150))) == "EventuallyFinal"  # No lease ends before the test's patience.
 
 
 DEFECTS = {

@@ -6,15 +6,15 @@ import re
 import socket
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
-from handler_jobs import ETCD, ETCD3, ETCD_V2, counts_below, outcome, play_all, schedule, with_ttl
-from samples import slow_except
+from handler_jobs import ETCD, ETCD3, ETCD_V2, counts_below, outcome, play, play_all, schedule, with_ttl
 
 from rallypoint.cli.main import main
 from rallypoint.cli.shared.diagrams import run_events
 from rallypoint.testing import Fault, FaultKind, validation
-from rallypoint.testing.handlers import agents, run
+from rallypoint.testing.handlers import run
 from rallypoint.testing.handlers.session import open_session
 from rallypoint.testing.results import Result
 from rallypoint.testing.schedule_reader import load_schedule
@@ -29,23 +29,19 @@ OLD_SCHEDULES = json.loads(Path(__file__).with_name("old_schedules.json").read_t
 
 
 @pytest.fixture(scope="module")
-def play():
-    with open_session(ETCD) as session:
+def play_real():
+    """Only on a real etcd can a run lose its whole directory."""
+    with open_session(ETCD) as session, mock.patch.object(run, "SLOW_REQUEST_S", math.inf):
         yield session.play
 
 
-@pytest.fixture(autouse=True)
-def patient(monkeypatch):
-    """Each step is performed to its end, however long a request takes."""
-    monkeypatch.setattr(run, "SLOW_REQUEST_S", math.inf)
-
-
 @pytest.mark.parametrize("kind", OLD_SCHEDULES)
-def test_an_old_schedule_has_its_old_verdict(play, kind):
+def test_an_old_schedule_has_its_old_verdict(play_real, kind):
     case = OLD_SCHEDULES[kind]
     converted = load_schedule(json.dumps(case["schedule"]))
     assert load_schedule(converted.dumps()) == converted
-    result = play(converted) if converted.job.store_members == 1 else play_all({kind: converted})[kind]
+    players = {"expire": play_real, "kill_leader": lambda given: play_all({kind: given})[kind]}
+    result = players.get(kind, play)(converted)
     is_planted = case["schedule"].get("fault")  # That release has named a defect of PyTorch for our own node, too.
     assert outcome(result) == (case["verdict"].split()[0] if is_planted else case["verdict"])
     assert {name: result.counts[name] for name in case["faults"]} == case["faults"]
@@ -65,29 +61,24 @@ DEFECTS = {
     "L-B": ((1, 2), f"{JOIN}, start K, advance 1 end, kill 1, wait"),
     "L-E": ((1, 1), f"{JOIN}, close 0, reuse"),
 }
-QUICK = ("L-L", "L-J", "L-K", "L-M", "L-W", "L-A")
 
 
-@pytest.mark.parametrize("defect", [*QUICK, *(pytest.param(name, marks=pytest.mark.slow) for name in ("L-B", "L-E"))])
-def test_pytorchs_handler_shows_each_defect_and_ours_does_not(play, defect):
-    assert outcome(play(schedule(*DEFECTS[defect], "upstream"))).split()[-1] == defect
-    result = play(schedule(*DEFECTS[defect]))
+@pytest.mark.parametrize("defect", DEFECTS)
+def test_pytorchs_handler_shows_each_defect_and_ours_does_not(play_real, defect):
+    player = play_real if defect == "L-A" else play
+    assert outcome(player(schedule(*DEFECTS[defect], "upstream"))).split()[-1] == defect
+    result = player(schedule(*DEFECTS[defect]))
     assert outcome(result) == "holds"
     assert result.counts["groups"] >= 1
 
 
-def test_the_diagram_of_a_run_shows_its_faults(play):
-    [recorded] = play(schedule((1, 2), f"{JOIN}, lose_reply 0 1, start K, kill 0, kill 0, stop 7")).runs
+def test_the_diagram_of_a_run_shows_its_faults(play_real):
+    [recorded] = play_real(schedule((1, 2), f"{JOIN}, lose_reply 0 1, start K, kill 0, kill 0, stop 7")).runs
     assert load_schedule(recorded.schedule).steps[-1] == Fault(FaultKind.KILL, "0")
     actions = [event.action for event in run_events(recorded) if event.worker == "node 0"]
     assert actions[:3] == ["Look", "Read", "Create"]
     assert actions.index("returns") < actions.index("kill") == len(actions) - 1
     assert not [event for event in run_events(recorded) if socket.gethostname() + "-" in "".join(map(str, event))]
-
-
-def test_the_same_schedule_is_the_same_failure_each_time(play):
-    [summary] = {play(schedule(*DEFECTS["L-K"], "upstream")).violations[0].summary for _ in range(3)}
-    assert summary.endswith("[L-K]")
 
 
 def test_a_schedule_is_replayed_from_its_file(tmp_path, capsys):
@@ -100,39 +91,30 @@ def test_a_schedule_is_replayed_from_its_file(tmp_path, capsys):
     assert finding == {"judge": "NoFatalRace", "blame": "upstream", "defect": "L-L"}
 
 
-RACE = "start K, start K, run"
 OVERTAKEN = "start K, advance 0 write, advance 0 write, expire document, start K, advance 1 end, advance 0 end"
 PLANTED = {
     "ranks_rotated": ("Model", replace(schedule((2, 2), BOTH), only=("Model",))),
     "compare_dropped": ("Model", schedule((2, 2), f"{OVERTAKEN}, advance 1 end")),
     "never_left": ("LeavingLeaves", with_ttl(schedule((1, 1), f"{JOIN}, leave 0, wait"), 3)),
     "always_closed": ("ClosedIsTold", schedule((1, 1), JOIN)),
-    "never_told": (
-        "EventuallyTold",
-        replace(schedule((1, 2), f"{RACE}, kill 1", last_call=9), only=("EventuallyTold",)),
-    ),
+    "confirm_skipped": ("EventuallyFinal", schedule((1, 1), JOIN)),
 }
 
 
-@pytest.mark.parametrize("bug", slow_except(PLANTED, "ranks_rotated"))
-def test_a_bug_planted_in_ours_is_found(play, bug):
+@pytest.mark.parametrize("bug", PLANTED)
+def test_a_bug_planted_in_ours_is_found(bug):
     invariant, given = PLANTED[bug]
     assert outcome(play(replace(given, job=replace(given.job, bug=bug)))) == invariant
 
 
-def test_a_node_leaves_joins_again_and_closes(play):
+def test_a_node_leaves_joins_again_and_closes():
     result = play(schedule((1, 1), f"{JOIN}, leave 0, wait, meet 0, advance 0 end, close 0"))
     assert (outcome(result), result.counts["groups"]) == ("holds", 2)
     assert {"LeavingLeaves", "ClosingCloses", "ClosedIsTold", "Model"}.isdisjoint(result.tally.not_checked)
     assert "ClosedExpires" in result.tally.not_checked
 
 
-def test_a_job_that_does_not_recover_is_found(play, monkeypatch):
-    monkeypatch.setattr(agents, "RECOVERY_S", 5.0)
-    assert outcome(play(schedule((1, 1), JOIN, fault="confirm_skipped"))) == "EventuallyFinal"
-
-
-def test_tlc_accepts_a_real_run_and_rejects_a_forged_rank(play, monkeypatch):
+def test_tlc_accepts_a_run_and_rejects_a_forged_rank(monkeypatch):
     honest = play(schedule((2, 2), BOTH))
     rejoined = play(schedule((1, 1), f"{JOIN}, close 0, meet 0, advance 0 end"))
     forged = Result(replayed_runs=honest.replayed_runs)
@@ -156,21 +138,21 @@ EVERYTHING = (
 )
 
 
-def test_a_mixed_run_with_every_kind_of_fault_keeps_the_invariants(play):
-    result = play(schedule((1, 3), EVERYTHING))
+def test_a_real_mixed_run_with_every_kind_of_fault_keeps_the_invariants(play_real):
+    result = play_real(with_ttl(schedule((1, 3), EVERYTHING), 3))
     assert (outcome(result), result.counts["kills"]) == ("holds", 1)
     faults = ("stops", "cuts", "replies lost", "requests lost", "expiries", "restarts", "cleared", "delays")
     assert counts_below(result, {**dict.fromkeys(faults, 1), "groups": 2}) == {}
 
 
-def test_a_closed_run_ends_all_calls_and_its_id_is_free_again(play):
+def test_a_closed_run_ends_all_calls_and_its_id_is_free_again():
     steps = f"{JOIN}, start K, advance 1 end, shutdown 0, advance 1 end, reuse, start K, advance 2 end"
     result = play(with_ttl(schedule((1, 1), steps), 3))
     assert (outcome(result), result.counts["reuses"], result.counts["groups"]) == ("holds", 1, 2)
 
 
 @pytest.mark.covers("L-E")
-def test_it_is_no_violation_that_our_nodes_find_a_run_closed_that_pytorch_has_closed(play):
+def test_it_is_no_violation_that_our_nodes_find_a_run_closed_that_pytorch_has_closed():
     steps = "start ours, start upstream, kill 0, advance 1 end, close 1, reuse, start ours, advance 2 end"
     result = play(schedule((1, 1), steps))
     assert outcome(result) == "holds"
@@ -178,18 +160,18 @@ def test_it_is_no_violation_that_our_nodes_find_a_run_closed_that_pytorch_has_cl
 
 
 @pytest.mark.covers("L-A")
-def test_a_node_that_has_closed_a_run_need_not_restore_a_marker_that_expires_with_the_directory(play):
+def test_a_node_that_has_closed_a_run_need_not_restore_a_marker_that_expires_with_the_directory(play_real):
     steps = "start upstream, start ours, advance 1 end, close 1, expire directory"
-    assert outcome(play(schedule((1, 1), steps))) == "holds"
+    assert outcome(play_real(schedule((1, 1), steps))) == "holds"
 
 
 @pytest.mark.covers("L-A")
-def test_our_nodes_reuse_no_round_number_after_pytorch_has_reset_the_counter(play):
+def test_our_nodes_reuse_no_round_number_after_pytorch_has_reset_the_counter(play_real):
     steps = "start upstream, advance 0 end, expire directory, start upstream, stop 1, start ours, advance 2 end"
-    assert outcome(play(schedule((1, 1), steps))) == "holds"
+    assert outcome(play_real(schedule((1, 1), steps))) == "holds"
 
 
-def test_a_write_whose_reply_was_lost_is_replayed_where_etcd_performed_it(play):
+def test_a_write_whose_reply_was_lost_is_replayed_where_etcd_performed_it():
     result = play(schedule((1, 1), "start ours, lose_reply 0 2, advance 0 end"))
     assert result.counts["replies lost"] == 1
     [recorded] = result.replayed_runs

@@ -4,8 +4,8 @@
 
 Everything runs on a real etcd and on the simulator. Read the handlers' rules and invariants in
 rallypoint/testing/handlers/machine.py. They are in the package because ``rallypoint check`` and other people's tests
-run them, too. tests/support/call_machines.py has the rules of the store and the backend, and
-docs/verification/state_machine.md lists the options.
+run them, too. tests/support/time_limits.py has the scripts for the time limits, tests/support/call_machines.py the
+rules of the store and the backend, and docs/verification/state_machine.md the options.
 """
 
 import os
@@ -24,6 +24,7 @@ from call_machines import (
     V3StoreMachine,
 )
 from samples import sized, slow_except
+from time_limits import SCRIPTS
 
 from rallypoint.cli.check.devices import describe_duration, find_devices
 from rallypoint.model.errors import UnusableError
@@ -78,6 +79,11 @@ def run(machine, pytestconfig, record_property, tell):
 def test_simulated(run, pytestconfig):
     examples = pytestconfig.option.simulated or sized(ci=8 if IN_CI else 75, slow=250)
     assert len(run("simulated", examples)) >= examples
+
+
+@pytest.mark.parametrize(("script", "backend"), SCRIPTS)
+def test_simulated_time_limit(script, backend):
+    SCRIPTS[script, backend](backend)
 
 
 def test_rendezvous(run, request, record_property, tell):

@@ -56,7 +56,7 @@ def paste(text, machine):
 
 
 def test_a_simulated_failure_shrinks_and_repeats_on_real_etcd_with_one_word_changed():
-    machine = derive(RendezvousMachine, handler_class=ForgetfulHandler)
+    machine = derive(RendezvousMachine, handler_class=ForgetfulHandler, calls_race_under_faults=None)
     found = find_failure(machine, shrinks=True)
     assert "another run" in found.evidence
     assert story_of(found).count("then=") == 1

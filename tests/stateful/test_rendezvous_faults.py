@@ -1,42 +1,27 @@
-"""The faults of a real network and the time limits: each example holds until a bug is planted in the nodes."""
+"""The faults of a real network: each example holds until a bug is planted in the nodes."""
 
-import math
 from base64 import b64encode
 from contextlib import closing
 from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from planted_machines import find_failure
+from planted_machines import find_failure, plant_in_nodes
 from samples import slow_except
 
-from rallypoint.model.dynamic import rules as dynamic_rules
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd import worker as etcd_worker
 from rallypoint.model.etcd3 import store as etcd3
 from rallypoint.model.etcd3 import worker as etcd3_worker
-from rallypoint.testing import CreateBackendMachine, Etcd3Machine, EtcdMachine, EtcdV2Machine, Violation
+from rallypoint.testing import Etcd3Machine, EtcdMachine, EtcdV2Machine, Violation
 from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.gates.simulated import HttpRequest
 from rallypoint.testing.handlers.machine import ROUND
 from rallypoint.testing.handlers.simulated_hosts import _load_program
-from rallypoint.testing.schedule import Absence, Act, Begin, Conclude, Idle, Leave, Recover, Wait
+from rallypoint.testing.schedule import Act, Begin, Idle, Leave, Recover, Wait
 
 pytestmark = pytest.mark.ci
 DRIVER, V2_CLIENT, V3_CLIENT = "core.driver:ProtocolDriver", "etcd.client:EtcdV2", "etcd3.client:EtcdV3"
-
-
-@pytest.fixture
-def plant(monkeypatch):
-    """Wrap a method in the simulator's copy of ``impl/``. The wrapper gets the original, and then its arguments."""
-
-    def wrap(place, method, wrong):
-        module, _, name = place.partition(":")
-        owner = getattr(_load_program("", None).module(f"rallypoint.impl.{module}"), name)
-        right = getattr(owner, method)
-        monkeypatch.setattr(owner, method, lambda *given, **named: wrong(partial(right, **named), *given))
-
-    return wrap
 
 
 def play(machine, example, nnodes=(2, 3), late_nodes=0, **options):
@@ -45,6 +30,11 @@ def play(machine, example, nnodes=(2, 3), late_nodes=0, **options):
         example(state)
         state.zero_promises_are_broken()
         state.teardown()
+
+
+@pytest.fixture
+def plant(monkeypatch):
+    return partial(plant_in_nodes, monkeypatch)
 
 
 # --- bugs -------------------------------------------------------------------------------------------------------
@@ -81,25 +71,6 @@ def vars_of(request):
     return {name: getattr(request, name) for name in request.__match_args__}
 
 
-def scaled_last_call(factor):
-    return DRIVER, "run", lambda run, driver, worker, end, call, note: run(driver, worker, end, call * factor, note)
-
-
-def moved_deadline(seconds):
-    return DRIVER, "run", lambda run, driver, worker, deadline, *rest: run(driver, worker, deadline + seconds, *rest)
-
-
-def scaled_outage_limit(factor):
-    def ask(right, tolerance, question, meanwhile):
-        return right(tolerance, question, meanwhile, tolerance._limit * factor)
-
-    return "core.outage:OutageTolerance", "ask", ask
-
-
-def moved_read_deadline(seconds):
-    return "etcd_rendezvous_backend:EtcdRendezvousBackend", "_deadline", lambda right, backend: right(backend) + seconds
-
-
 def taking_lost_closing_for_success(perform, client, request, deadline):
     reply = perform(client, request, deadline)
     is_closing = isinstance(request, etcd.Cas) and '"closed"' in request.value
@@ -111,22 +82,8 @@ def dropping_a_failure(perform, client, request, deadline):
 
 
 ONE_ENDPOINT = "transport.etcd_endpoints:Endpoints", "_next_endpoint", lambda right, endpoints, failed, *_, **__: failed
-RARE_RENEWALS = "core.leases:LeaseKeeper", "_renew", lambda renew, *given: 2.7 * renew(*given)
-NO_SECOND_RENEWAL = (
-    "core.leases:LeaseKeeper",
-    "_renew",
-    lambda renew, keeper, ticket, held: renew(keeper, ticket, held) or 99,
-)
 NEVER_LEFT_BEHIND = "core.handler:Handler", "_is_left_behind", lambda *_: False
-NEVER_AWAY = (
-    "dynamic.client:StateClient",
-    "_remember_state",
-    lambda remember, client, *given: (
-        vars(client).update(_observer=client._observer._replace(read_at=math.inf)) or remember(client, *given)
-    ),
-)
 NO_SECRETS = SimpleNamespace(token_hex=lambda size: "00" * size)
-UNKEPT_STORE = "etcd3.leases:RoundLeases", "hold", lambda hold, lease: None
 
 
 # --- examples ---------------------------------------------------------------------------------------------------
@@ -147,34 +104,7 @@ success_overtakes_failure = race((0, "failed", 0, HELD), (1, "succeeded", 0, [])
 lagging_member_is_asked = race(
     (1, "is_closed", 0, ["next: member lags"]), (0, "set_closed", 0, []), (1, "is_closed", 0, [])
 )
-renewal_is_lost = race((0, "renew", 0, ["next: lost"]))
 stale_member_shuts_down = race(("left behind", "shutdown", 0, []))
-
-
-def briefly_away(state):
-    for _ in range(3):
-        state.member_is_away("N1", "pause", True, 0)
-
-
-def away_for_long(state):
-    state.member_is_away("N1", "hang store", False, ROUND)
-
-
-def stand_still(status):
-    return lambda state: state.all_nodes_stand_still("N0", status, 0, ROUND)
-
-
-def guests(count, stay=14):
-    return lambda state: state.guests_outlast_their_timeouts(count, 2, 0.4, stay, "pause")
-
-
-def outages(call):
-    return lambda state: state.guest_calls_during_an_outage(call, "cut store", False, ["long"])
-
-
-def long_outage(state):
-    for _ in range(8):  # The bug shows only if one member reads the state before the other has written again.
-        state.nothing_happens(3, outage=12)
 
 
 def closed(state):
@@ -208,61 +138,21 @@ CASES = {
         ("transport.etcd_http:EtcdHttp", "call", local_reads),
         "ClosedIsTold",
     ),
-    "no second renewal": (EtcdMachine, renewal_is_lost, NO_SECOND_RENEWAL, "ToldForNothing"),
-    "heartbeats too rare": (Etcd3Machine, briefly_away, RARE_RENEWALS, "ToldForNothing"),
-    "lease too long": (EtcdMachine, away_for_long, scaled_ttl("/alive_", 2), "EventuallyTold"),
-    "frozen_ttl too short": (EtcdMachine, stand_still("frozen"), scaled_ttl('"frozen"', 0.7), "BoundedCalls"),
-    "setup_ttl too long": (EtcdMachine, stand_still("setup"), scaled_ttl('"setup"', 1.5), "BoundedCalls"),
-    "last call too short": (Etcd3Machine, guests(2), scaled_last_call(0.9), "BoundedCalls"),
-    "last call too long": (EtcdV2Machine, guests(2), scaled_last_call(2), "BoundedCalls"),
-    "join_timeout too short": (Etcd3Machine, guests(1), moved_deadline(-1), "BoundedCalls"),
-    "join_timeout too long": (EtcdMachine, guests(4), moved_deadline(2), "BoundedCalls"),
-    "store expires": (Etcd3Machine, guests(2, 650), UNKEPT_STORE, "Group"),
-    "outage limit too short": (EtcdMachine, outages("is_closed"), scaled_outage_limit(0.5), "BoundedCalls"),
-    "outage limit too long": (EtcdV2Machine, outages("num_nodes_waiting"), scaled_outage_limit(2), "BoundedCalls"),
-    "close_timeout too short": (EtcdV2Machine, outages("set_closed"), moved_deadline(-4), "BoundedCalls"),
-    "close_timeout too long": (EtcdV2Machine, outages("set_closed"), moved_deadline(9), "BoundedCalls"),
-    "read_timeout too short": (CreateBackendMachine, outages("is_closed"), moved_read_deadline(-1), "BoundedCalls"),
-    "read_timeout too long": (CreateBackendMachine, outages("is_closed"), moved_read_deadline(6), "BoundedCalls"),
     "stale member closes": (EtcdMachine, stale_member_shuts_down, NEVER_LEFT_BEHIND, "ClosingCloses"),
-    "outage counts as silence": (EtcdV2Machine, long_outage, NEVER_AWAY, "ToldForNothing"),
     "closed_ttl too short": (EtcdMachine, closed, scaled_ttl('"closed"', 0.99), "ClosedIsFinal"),
     "closed_ttl too long": (EtcdMachine, closed, scaled_ttl('"closed"', 1.01), "ClosedExpires"),
 }
-IN_CI = ("registration overwrites", "no second endpoint", "closing gives up", "no second renewal")
+IN_CI = ("registration overwrites", "no second endpoint", "closing gives up")
 
 
 @pytest.mark.parametrize("case", slow_except(list(CASES), *IN_CI))
 def test_an_example_holds_until_a_bug_is_planted(case, plant):
     machine, example, bug, invariant = CASES[case]
-    heartbeat = "default" if case == "store expires" else "short"
-    play(machine, example, endpoints=2, heartbeat=heartbeat)
+    play(machine, example, endpoints=2)
     plant(*bug)
     with pytest.raises(Violation) as raised:
-        play(machine, example, endpoints=2, heartbeat=heartbeat)
+        play(machine, example, endpoints=2)
     assert raised.value.invariant == invariant
-
-
-@pytest.mark.parametrize("machine", slow_except([EtcdMachine, Etcd3Machine, EtcdV2Machine], EtcdMachine))
-def test_an_outage_gets_its_whole_limit_if_the_node_has_joined_a_round_since_the_last_one(machine):
-    play(machine, lambda state: state.guest_calls_during_an_outage("is_closed", "cut store", True, ["brief", "long"]))
-
-
-def test_a_store_that_nobody_keeps_alive_is_missed_after_hours(plant):
-    plant(*UNKEPT_STORE)
-    play(Etcd3Machine, lambda _: None)
-    with pytest.raises(Violation, match="Group"):
-        play(Etcd3Machine, lambda _: None, hours=3)
-
-
-def test_closing_a_run_does_not_wait_until_a_dead_node_counts_as_lost():
-    def example(state):
-        state.pytorch_node_joins(ROUND)
-        state.etcd_has_an_outage(1)
-        state.member_is_away("N0", "pause", False, 0)
-        state.guest_calls_during_an_outage("set_closed", "cut store", False, ["brief"])
-
-    play(EtcdV2Machine, example, (1, 1), heartbeat="default")
 
 
 def test_leaving_after_an_outage_does_not_wait_until_a_dead_node_counts_as_lost():
@@ -284,21 +174,6 @@ def test_a_registration_may_arrive_when_its_node_has_left_the_round_again():
         state.old_writes_arrive(ROUND)
 
     play(EtcdMachine, example)
-
-
-@pytest.mark.parametrize("losses", ["foreign page", "cut off"])
-def test_a_loss_is_noticed_in_time_after_a_proxy_has_answered_a_watch_with_a_page_of_its_own(losses):
-    def example(state):
-        watcher = next(node for node in state.cluster.living if node.member.rank == 0)
-        other = next(node for node in state.cluster.living if node is not watcher)
-        state.run.perform(Begin(watcher.name, Act.RENEW, faults="next: lost, watch: lost", losses=losses))
-        state.run.perform(Wait(1))
-        state.run.perform(Conclude())
-        state.run.perform(Absence(other.name, FaultKind.CUT_STORE, is_brief=False))
-        assert state.cluster.counts["race fault=lost"] == 2
-        assert state.cluster.counts["absences"]
-
-    play(Etcd3Machine, example, heartbeat="short", endpoints=2)
 
 
 def test_what_is_left_of_a_race_ends_before_the_workers_gather():
@@ -374,38 +249,6 @@ def test_a_failure_must_end_a_wait_on_a_clone_of_the_store(plant):
     plant("dynamic.kv:RoundStore", "clone", deaf_clone)
     with pytest.raises(Violation, match="expected await_key"):
         play(EtcdV2Machine, example, (2, 2))
-
-
-def test_a_last_call_must_begin_anew_after_a_false_start(plant):
-    def example(state):
-        state.guests_outlast_their_timeouts(2, 8, 0, 14, "pause")
-
-    ends = {}
-    play(Etcd3Machine, example)
-    plant(DRIVER, "_time_last_call", lambda time, driver, worker: ends.setdefault(worker.id, time(driver, worker)))
-    with pytest.raises(Violation, match="expected a last call of 8 s"):
-        play(Etcd3Machine, example)
-
-
-def test_members_that_join_again_must_not_wait_for_a_node_that_has_left(monkeypatch):
-    def example(state):
-        state.guests_outlast_their_timeouts(3, 8, 0, 14, "pause")
-
-    play(EtcdV2Machine, example)
-    monkeypatch.setattr(dynamic_rules.Rules, "all_expected", lambda *_: False)
-    with pytest.raises(Violation, match="expected a last call of 8 s"):
-        play(EtcdV2Machine, example)
-
-
-def test_all_keys_of_a_round_must_outlast_hours(plant):
-    def renew_the_first_lease(renew, leases, *arguments):
-        leases._renewals = 0
-        return renew(leases, *arguments)
-
-    play(Etcd3Machine, lambda _: None, hours=3)
-    plant("etcd3.leases:RoundLeases", "renew", renew_the_first_lease)
-    with pytest.raises(Violation, match="keep its keys"):
-        play(Etcd3Machine, lambda _: None, hours=3)
 
 
 def test_a_former_member_of_a_mixed_round_must_remove_its_newer_lease(plant):

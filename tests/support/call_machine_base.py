@@ -98,7 +98,7 @@ class CallMachine(RuleBasedStateMachine):
         has_leftovers=st.booleans(),
         losses=st.sampled_from(["reset", "error", "any", "any", "any", "silence"]),
         timeout=st.sampled_from([60, 300]),
-        seed=st.integers(0, 9),
+        seed=st.integers(0, 255),
         pause_s=st.sampled_from([0, 0, 1.5]),
         one_endpoint=st.booleans(),
     )
@@ -107,6 +107,7 @@ class CallMachine(RuleBasedStateMachine):
     ):
         """``losses`` is what a client sees of a lost message. ``pause_s`` passes after each step.
 
+        The ``seed`` draws the timing, and the sizes in rallypoint/testing/simulation/sizes.py.
         With ``one_endpoint``, the three simulated clients are given one member each, and ask it for the others.
         Add ``real=True`` to a story to run it on a real etcd.
         """

@@ -26,6 +26,7 @@ from rallypoint.testing.simulation.etcd import OldKeys, is_local_read
 from rallypoint.testing.simulation.handler_program import HandlerProgram
 from rallypoint.testing.simulation.kernel import Task, World, current_task
 from rallypoint.testing.simulation.network import Network, NetworkProcess
+from rallypoint.testing.simulation.sizes import give_sizes
 
 MAX_WRITES_BEHIND = 10
 POLL_S = 0.005
@@ -140,7 +141,7 @@ class SimulatedTestbed(Testbed):
 
     def __init__(self, members, seed=0):
         super().__init__(members, prompt_s=1.0)
-        self.world = World(seed)
+        self.world, self._seed = World(seed), seed
         self.network = Network(self.world)
         self.network.names["etcd"] = STORE_ADDRESS
         self.network.before_send = self._note_sender
@@ -166,6 +167,7 @@ class SimulatedTestbed(Testbed):
             address = self.network.names[client] = f"10.0.1.{len(self.processes) + 1}"
             self.processes[client] = NetworkProcess(self.network, client, address)
             _load_program().prepare(self.processes[client])
+            give_sizes(_load_program(), self.processes[client], self._seed)
             if first_member is not None:
                 self._gate.add_client(self.processes[client])
         return [f"{STORE_ADDRESS}:{PORTS[member]}" for member in self.order_members(first_member or 0)]
@@ -230,7 +232,7 @@ class RealTestbed(Testbed):
     module = staticmethod(importlib.import_module)
 
     def __init__(self, members, api="v2"):
-        super().__init__(members, prompt_s=10.0)
+        super().__init__(members, prompt_s=60.0)  # This is no time limit, and only ends a call that hangs.
         self.resources = ExitStack()
         self.etcd = self.resources.enter_context(closing((OwnEtcd if api == "v2" else OwnEtcd3)(members)))
         numbers = self.order_members(self.etcd.cluster.leader())

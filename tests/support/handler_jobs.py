@@ -3,7 +3,8 @@
 import json
 from dataclasses import replace
 
-from rallypoint.testing.handlers.session import play_on_new_store
+from rallypoint.testing.handlers.session import SimulatedSession, play_on_new_store
+from rallypoint.testing.reporting import silence_logs
 from rallypoint.testing.results import defect_of
 from rallypoint.testing.schedule import Wait
 from rallypoint.testing.schedule_reader import load_schedule
@@ -22,6 +23,12 @@ def with_ttl(given, ttl_s):
     job = replace(given.job, conf={**given.job.conf, "keep_alive_ttl": str(ttl_s)})
     steps = tuple(Wait(ttl_s + 1) if isinstance(step, Wait) else step for step in given.steps)
     return replace(given, job=job, steps=steps)
+
+
+def play(given):
+    """Run a schedule on the simulator."""
+    with silence_logs():
+        return SimulatedSession().play(replace(given, is_simulated=True))
 
 
 def play_all(schedules):

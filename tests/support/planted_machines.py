@@ -1,8 +1,11 @@
 """Lets the state machine of the rendezvous fail, and reads the example that hypothesis prints."""
 
+from functools import partial
+
 import pytest
 
 from rallypoint.testing.handlers.machine_runner import find_violation, run_machine
+from rallypoint.testing.handlers.simulated_hosts import _load_program
 
 PLANTED_RANKS = [("rank_always_zero", "ranks_are_unique"), ("world_too_large", "world_size_agrees")]
 """Two bugs, each with the invariant that must find it."""
@@ -10,6 +13,14 @@ PLANTED_RANKS = [("rank_always_zero", "ranks_are_unique"), ("world_too_large", "
 
 def with_bug(machine, bug):
     return type(machine.__name__, (machine,), {"bug": bug})
+
+
+def plant_in_nodes(monkeypatch, place, method, wrong):
+    """Wrap a method in the simulator's copy of ``impl/``. The wrapper gets the original, and then its arguments."""
+    module, _, name = place.partition(":")
+    owner = getattr(_load_program("", None).module(f"rallypoint.impl.{module}"), name)
+    right = getattr(owner, method)
+    monkeypatch.setattr(owner, method, lambda *given, **named: wrong(partial(right, **named), *given))
 
 
 def find_failure(machine, cluster="simulated", shrinks=False, **devices):

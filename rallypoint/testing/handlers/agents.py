@@ -11,7 +11,6 @@ from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.checker import PromiseChecker
 from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.events import CLOSED
-from rallypoint.testing.handlers.margins import CALL_S, HANG_LAG_S, NEWS_S, RECOVERY_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.process import gather_timeout
 from rallypoint.testing.schedule import Method
@@ -56,7 +55,8 @@ class HandlerAgents:
         """
         cluster, first = self._cluster, None
         if kind is on.Polled and node.kind is cluster.job.kind and not node.is_foreign:
-            lag_s = cluster.protocol.answer_lag_s + cluster.trouble_s(node)
+            may_lag = self._history.is_troubled(node) and node.kind is not NodeKind.PYTORCH_HANDLER
+            lag_s = cluster.patience_s if may_lag else cluster.protocol.answer_lag_s
         deadline = cluster.now + lag_s
         while not self._checker.violation and (end := cluster.call(node, method)):
             answer, first = kind(**vars(end)), first or end.call.store
@@ -87,7 +87,7 @@ class HandlerAgents:
             cluster.recover(node, FaultKind.HANG_ENDPOINT)
         began_at = cluster.now
         gather = ["gather_with_dead_peer"] if has_dead_peer else ["gather", began_at - self._devices_used_at]
-        due_at = began_at + CALL_S + cluster.most_slack_s + 2 * gather_timeout(cluster.hosts.device)
+        due_at = began_at + cluster.patience_s + 2 * gather_timeout(cluster.hosts.device)
         calls = [cluster.begin(node, *gather) for node in members]
         ends = [end for call in calls if (end := cluster.await_end(call, due_at))]
         self._devices_used_at = cluster.now
@@ -95,7 +95,9 @@ class HandlerAgents:
         for end in ends:
             if isinstance(end.outcome, DeviceError) and not self._checker.violation:
                 raise end.outcome.explain("an NPU has failed in a round whose ranks and store work with gloo")
-        if not has_dead_peer and len(ends) == len(members):
+        # A busy machine can cost a member its lease, and the end of a round ends the waits in its store.
+        is_cut_short = any(end.error for end in ends) and not (cluster.is_simulated or cluster.read_whole_round())
+        if not (has_dead_peer or is_cut_short) and len(ends) == len(members):
             self._history.record(on.Gathered(cluster.now, next((it for it in members if it.is_ours), members[0]), ends))
             cluster.counts["groups"] += not self._checker.violation
             cluster.counts["mixed groups"] += len({node.kind for node in members}) > 1
@@ -129,14 +131,13 @@ class HandlerAgents:
                 node.turn.run_freely()
                 cluster.recover(node, FaultKind.PAUSE)
                 cluster.recover(node, FaultKind.CUT_STORE)
-        limit_s = RECOVERY_S + cluster.loss_s - cluster.protocol.ttl_s  # Slow replies delay each eviction.
-        deadline = cluster.now - self._gathering_s + limit_s + float(cluster.protocol.conf["last_call_timeout"])
-        began_at = cluster.now
+        deadline = (
+            cluster.now - self._gathering_s + cluster.patience_s + float(cluster.protocol.conf["last_call_timeout"])
+        )
         while not self._checker.violation:
             self._replace_lost_nodes()
             is_last_try = cluster.now - self._gathering_s > deadline
             settled = self._act()
-            self._note_unnoticed_deaths(began_at)
             if is_last_try or self._checker.accepts(settled):
                 self._history.record(settled)
                 break
@@ -187,16 +188,3 @@ class HandlerAgents:
                     cluster.kill(node)
             for _ in range(cluster.job.min_nodes - len(cluster.living)):
                 self._start_replacement()
-
-    def _note_unnoticed_deaths(self, calm_since: float) -> None:
-        """Record the latest answer of each member whose round has had a dead node for long enough."""
-        cluster, history = self._cluster, self._history
-        for node in cluster.living:
-            if node.member and node.last and node.last.call.method == Method.COUNT_WAITING:
-                peers = [join.node for join in history.joins_of(node.member.round)]
-                deaths = [
-                    max(it.time, calm_since, node.member.time) for it in history.of(on.Exited) if it.node in peers
-                ]
-                limit_s = cluster.loss_s + NEWS_S + HANG_LAG_S * bool(cluster.trouble_s(node))
-                if deaths and node.last.call.time > deaths[0] + limit_s:
-                    history.record(on.PolledAfterLoss(**vars(node.last)))

@@ -74,7 +74,8 @@ class PromiseChecker:
         self._tolerated = tolerated_defects
         self._promises: defaultdict[type, list[HandlerPromise]] = defaultdict(list)
         for promise in checked:
-            self._promises[promise.about].append(promise)
+            if history.is_simulated or not promise.is_timed:
+                self._promises[promise.about].append(promise)
         history.listeners.append(self._check)
 
     def accepts(self, event: on.HandlerEvent) -> bool:

@@ -19,11 +19,15 @@ class HandlerPromise(NamedTuple):
     check: Check
     corrupts: bool
     """Whether a node of PyTorch that breaks it spoils its round for the other nodes."""
+    is_timed: bool
+    """Whether a busy machine could break it, so that only simulated examples check it."""
 
 
-def promise(invariant: str, clauses: str, *, corrupts: bool = False) -> Callable[[Check], HandlerPromise]:
+def promise(
+    invariant: str, clauses: str, *, corrupts: bool = False, is_timed: bool = False
+) -> Callable[[Check], HandlerPromise]:
     def define(check: Check) -> HandlerPromise:
         _, about, _ = get_type_hints(check).values()
-        return HandlerPromise(invariant, clauses.split(), about, check, corrupts)
+        return HandlerPromise(invariant, clauses.split(), about, check, corrupts, is_timed)
 
     return define

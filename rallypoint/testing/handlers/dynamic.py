@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from base64 import b64decode
-from collections.abc import Mapping
 from datetime import timedelta
 from functools import lru_cache
 from typing import Any, ClassVar
@@ -19,11 +18,11 @@ from rallypoint.impl.dynamic.leader import HEARTBEAT_KEYS, RUN_KEYS, heartbeat_k
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX
 from rallypoint.model.dynamic.document import NOTHING, Document
 from rallypoint.model.dynamic.store import Await, Confirm, Find, Gather, Publish
-from rallypoint.testing.cluster import FaultKind, HostKind
+from rallypoint.testing.cluster import FaultKind
 from rallypoint.testing.handlers.events import ABSENT, CLOSED, FINAL, StoredRun
 from rallypoint.testing.handlers.gate import AppliedWrite, NodeGate
 from rallypoint.testing.handlers.known_defects import OF_DYNAMIC
-from rallypoint.testing.handlers.margins import CLOSE_TIMEOUT_S, STATE_TTL_S, USUAL_SLACK_S
+from rallypoint.testing.handlers.margins import CLOSE_TIMEOUT_S, STATE_TTL_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.protocol import PYTORCH_RENDEZVOUS, HandlerProtocol, Importer, OnRound
 from rallypoint.testing.handlers.servers import OwnEtcd, OwnTcpStore
@@ -64,11 +63,6 @@ class DynamicProtocol(HandlerProtocol):
     pytorch_backend: ClassVar[str]
     default_conf: ClassVar[dict[str, Any]] = {"keep_alive_interval": 1, "keep_alive_max_attempt": 3}
     default_heartbeat: ClassVar[dict[str, str]] = {"keep_alive_interval": "3", "keep_alive_max_attempt": "3"}
-    standby_times_out = False
-    ends_last_call_early = True
-    operations_beyond_deadline = 2  # These are a heartbeat that is under way, and the call's own operation.
-    safe_share_of_ttl = 1 / 2  # A heartbeat can lose a race with the writes of other nodes.
-    forming_s = 1 + USUAL_SLACK_S  # A node that has waited for long polls once a second.
     answer_lag_s = closing_lag_s = 2.0  # A handler answers from what it has read a second ago.
     needs_own_network = True
     known_defects = OF_DYNAMIC
@@ -85,12 +79,9 @@ class DynamicProtocol(HandlerProtocol):
     def ttl_s(self) -> float:
         return float(self.conf["keep_alive_interval"]) * int(self.conf["keep_alive_max_attempt"])
 
-    def closing_limit_s(self, options: Mapping[str, str]) -> float:
-        return float(options.get("close_timeout", CLOSE_TIMEOUT_S))
-
-    def must_await_heartbeats(self) -> bool:
-        """A node whose clock is ahead takes even the other new nodes for absent, until their next heartbeats."""
-        return bool(self._read_state().beating) or self.job.hosts is HostKind.SKEWED_CLOCKS
+    @property
+    def closing_limit_s(self) -> float:
+        return float(self.conf.get("close_timeout", CLOSE_TIMEOUT_S))
 
     def forget_rounds(self) -> None:
         self._round_offset += ROUNDS_PER_STATE
@@ -128,10 +119,11 @@ class DynamicProtocol(HandlerProtocol):
         if key == self._state_key:
             self._offset_at_last_write[node], state = self._round_offset, _parse_state(form["value"])
             names = [name for name in state.beating if node.identity in ("", name) and node.join]
-            lease = max((name for name in names if wire.node_of(name).pid == node.host.pid), default=node.lease)
-            self._last_heartbeats[lease] = self.clock()
+            lease = max((name for name in names if wire.node_of(name).pid == node.host.pid), default="")
+            self._last_heartbeats[lease or node.lease] = self.clock()
             size = (state.size or len(state.participants)) if state.complete else 0  # PyTorch's node records no size.
-            return {"lease": lease, "round": self._round_offset + state.round, "size": size}
+            number = self._round_offset + state.round
+            return {"lease": lease, "revives_lease": write.is_late, "round": number, "size": size}
         if key.startswith((HEARTBEAT_KEYS, RUN_KEYS)):
             if node.lease and key == heartbeat_key(node.lease) and "value" in form:
                 self._last_heartbeats[node.lease] = self.clock()

@@ -71,7 +71,6 @@ class EtcdProtocol(HandlerProtocol):
         self._state_key = f"{self._root}/rdzv/active_version"
         self._changes: list[tuple[str, int]] = []  # Both lists give each entry the index of its write in etcd.
         self._unanswered: list[tuple[AppliedWrite, int]] = []
-        self._state_written_at = 0.0
 
     @classmethod
     def create_pytorch_handler(cls, parameters: RendezvousParameters, module: Importer, on_round: OnRound) -> Any:
@@ -115,23 +114,14 @@ class EtcdProtocol(HandlerProtocol):
         if write.lost_at:
             self._unanswered.append((write, index))
         if exchange.key == self._state_key:
-            self._state_written_at = self.clock()
             if exchange.form.get("value") == exchange.form.get("prevValue"):
                 return {"purpose": "refresh"}
             document = json.loads(exchange.form.get("value", "{}"))
             facts.update(document=document, round=int(document.get("version", 0)))
             facts["size"] = len(document["participants"]) if document.get("status") == FINAL else 0
-        elif exchange.method == "PUT" and is_lease and not write.is_late:
-            facts["lease"] = exchange.key
+        elif exchange.method == "PUT" and is_lease:
+            facts.update({"revives_lease": exchange.key == node.lease} if write.is_late else {"lease": exchange.key})
         return facts
-
-    def forming_round_expiry(self) -> tuple[float, float] | None:
-        stored = self.read_run()
-        state = json.loads(stored.text or "{}")
-        is_in_last_call = len(state.get("participants", ())) >= self.job.min_nodes
-        if stored.status in (docs.SETUP, docs.FROZEN) or (stored.status == docs.JOINABLE and is_in_last_call):
-            return self._state_written_at, float(self.conf[f"{stored.status}_ttl"])
-        return None
 
     def read_extra_data(self, round_number: int) -> Mapping[str, str]:
         entry = self.server.get(f"{self._root}/rdzv/v_{round_number}/extra_data")

@@ -48,8 +48,9 @@ class Etcd3Protocol(HandlerProtocol):
         return is_write(exchange) and not node.call.startswith("gather") and not exchange.path.endswith("/put")
 
     def note_write(self, node: HandlerNode, write: AppliedWrite) -> dict[str, Any]:
-        is_lease = _requested_ttl_s(write.exchange) == self.ttl_s and not write.is_late
-        return {"round": 0, "lease": str(json.loads(write.exchange.body)["ID"]) if is_lease else ""}
+        is_lease = _requested_ttl_s(write.exchange) == self.ttl_s
+        lease = str(json.loads(write.exchange.body)["ID"]) if is_lease else ""
+        return {"round": 0, **({"revives_lease": lease == node.lease} if write.is_late else {"lease": lease})}
 
     def is_waiting(self, node: HandlerNode, silent_s: float) -> bool:
         return isinstance(node.request, Await) and node.request.seen == self._read(node.request.prefix)

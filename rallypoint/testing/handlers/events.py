@@ -158,6 +158,8 @@ class Wrote(NodeEvent):
     purpose: str = ""
     lease: str = ""
     """The node's keep-alive or its place in the queue, if the write has created one."""
+    revives_lease: bool = False
+    """Whether a late write may have brought back the node's latest lease."""
     round: int | None = None
     """This is None unless the write has changed the run's state."""
     size: int = 0
@@ -252,14 +254,6 @@ class PolledWhileIdle(Polled):
     """The same, in a whole round whose members do not react to the nodes that wait."""
 
 
-class PolledAfterLoss(Polled):
-    """The same, when another member has been silent for the heartbeat timeout and its margin."""
-
-
-class PolledDuringOutage(Polled):
-    """The same, after an outage that is shorter than the call's limit, or during one that is longer."""
-
-
 @dataclass(frozen=True, eq=False)
 class Gathered(NodeEvent):
     """All members of a round have run their workers."""
@@ -274,6 +268,10 @@ class Left(NodeEvent):
     since: float
     has_lease: bool
 
+    @property
+    def is_quick(self) -> bool:
+        return self.time - self.since < QUICK_S
+
 
 @dataclass(frozen=True, eq=False)
 class LeaseRead(NodeEvent):
@@ -284,31 +282,18 @@ class LeaseRead(NodeEvent):
 
 @dataclass(frozen=True, eq=False)
 class RoundWatched(NodeEvent):
-    """A whole round has been through a ``trial`` that it must outlast, with these nodes waiting behind it."""
+    """A whole round has been idle for a while, with these nodes waiting behind it."""
 
     members: Sequence[AnyNode]
-    trial: str
-    waiting: Sequence[AnyNode] = ()
-
-
-@dataclass(frozen=True, eq=False)
-class MeetingEnded(NodeEvent):
-    """All nodes of a run have joined from the time ``since`` on, and have had the time to meet or to time out."""
-
-    nodes: Sequence[AnyNode]
-    since: float
-    had_members: bool
-    """Whether they come from an earlier round."""
+    waiting: Sequence[AnyNode]
 
 
 @dataclass(frozen=True, eq=False)
 class Aged(HandlerEvent):
-    """No node has touched the state ``before``, until just before its TTL was over or until it was ``is_due`` to go."""
+    """No node has touched a closed run until its TTL was over."""
 
-    before: StoredRun
     store: StoredRun
     ttl_s: float
-    is_due: bool
 
 
 @dataclass(frozen=True, eq=False)

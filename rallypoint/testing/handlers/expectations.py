@@ -62,7 +62,7 @@ def must_close(history: HandlerHistory, call: on.Began) -> bool | None:
     if call.ending is Ending.SET_CLOSED or not node.is_ours:
         return True
     if call.member:  # A member decides, unless the job has gone on without it.
-        return node in call.whole.members if history.must_last(call.whole, despite=call) else None
+        return node in call.whole.members if history.must_last(call) else None
     last = history.last_departure(node, before=call)
     may_come_back = last is not None and last.method == Method.LEAVE and not last.arguments
     return None if call.method == "end_job" or may_come_back else last is None
@@ -71,7 +71,7 @@ def must_close(history: HandlerHistory, call: on.Began) -> bool | None:
 def is_of_closed_round(history: HandlerHistory, call: on.Began) -> bool:
     """Return whether the caller is a member of the whole round in which the run was closed, which still lasts."""
     first = history.closers()[:1] if call.member else []
-    return any(call.node in it.whole.members and history.must_last(it.whole, despite=it) for it in first)
+    return any(call.node in it.whole.members and history.must_last(it) for it in first)
 
 
 def may_end(history: HandlerHistory, final: on.StoredRun) -> bool:
@@ -95,14 +95,17 @@ def may_end(history: HandlerHistory, final: on.StoredRun) -> bool:
 
 
 def may_keep_lease(history: HandlerHistory, left: on.Left) -> bool:
-    """Return whether a late write, a call that has given up on the store, or a mixed round can have left a lease."""
-    node, since = left.node, left.since - history.protocol.lease_gone_s
-    ends = (end for end in history.of(on.Ended, node, since) if end.time < left.since)
-    has_given_up = any(end.call.method == Method.JOIN and end.error and end.was_troubled for end in ends)
-    writes = history.of(on.Wrote, node, since)
-    leased_at = max((write.time for write in writes if write.lease), default=since)
-    has_given_up |= any(it.has_lease and it is not left for it in history.of(on.Left, node, leased_at))
-    return has_given_up or any(write.is_late for write in writes) or _has_old_keep_alive_of_mixed_round(history, node)
+    """Return whether the lease is one that the node cannot know of, has given up on, or must leave to its TTL.
+
+    Only what has happened since the node has last taken that lease counts.
+    """
+    node = left.node
+    taken_at = max((write.time for write in history.of(on.Wrote, node) if write.lease), default=0)
+    is_revived = any(write.revives_lease for write in history.of(on.Wrote, node, taken_at))
+    joins = (end for end in history.of(on.Ended, node, taken_at) if end.call.method == Method.JOIN)
+    has_given_up = any(end.error and end.was_troubled and end.time < left.since for end in joins)
+    has_given_up |= any(it.has_lease and not it.is_quick for it in history.of(on.Left, node, taken_at))
+    return is_revived or has_given_up or _has_old_keep_alive_of_mixed_round(history, node)
 
 
 def _has_old_keep_alive_of_mixed_round(history: HandlerHistory, node: HandlerNode) -> bool:
@@ -116,21 +119,6 @@ def has_left_a_ttl_ago(history: HandlerHistory, node: HandlerNode) -> bool:
     """Return whether a living node is idle, and no call of it has ended a join or a membership within a TTL."""
     ends = history.of(on.Ended, node, history.now - history.protocol.lease_gone_s + JUST_BEFORE_S)
     return node.is_alive and not (node.member or node.call or any(end.is_departure for end in ends))
-
-
-def last_call_of(history: HandlerHistory, node: HandlerNode) -> float:
-    return float({**history.protocol.conf, **node.options}["last_call_timeout"])
-
-
-def round_is_due_at(history: HandlerHistory, meeting: on.MeetingEnded) -> float:
-    """Return when the round of a meeting must begin. It has at least MIN nodes.
-
-    In the dynamic protocol, members that join again end the last call as soon as all nodes are there.
-    """
-    job, arrivals = history.job, sorted(max(node.join.time, meeting.since) for node in meeting.nodes)
-    is_early = meeting.had_members and history.protocol.ends_last_call_early
-    last_call_ends_at = arrivals[job.min_nodes - 1] + last_call_of(history, meeting.node)
-    return float(min([last_call_ends_at, *arrivals[job.max_nodes - 1 :], *arrivals[-1:] * is_early]))
 
 
 def outcomes_of(call: on.Began) -> tuple[str, ...]:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.events import ABSENT, CLOSED, CLOSINGS, DEPARTURES, FINAL, StoredRun, WholeRound
-from rallypoint.testing.handlers.margins import QUICK_S, RETRY_S
+from rallypoint.testing.handlers.margins import QUICK_S
 from rallypoint.testing.handlers.node import RESTARTS, HandlerNode
 from rallypoint.testing.schedule import Method
 
@@ -25,7 +25,8 @@ _TIME = attrgetter("time")
 class HandlerHistory:
     """Events are only ever added. Each goes to the node that it concerns, and then to the ``listeners``."""
 
-    def __init__(self, protocol: HandlerProtocol) -> None:
+    def __init__(self, protocol: HandlerProtocol, *, is_simulated: bool = True) -> None:
+        self.is_simulated = is_simulated
         self.job = protocol.job
         self.protocol = protocol
         self.nodes: dict[str, HandlerNode] = {}
@@ -102,7 +103,7 @@ class HandlerHistory:
         def has_left_it_open(end: on.Ended | None) -> bool:
             return end is not None and end.store.status != CLOSED and not end.error and end.outcome is not False
 
-        expiries = (it.time for it in self.of(on.Aged) if it.before.status == CLOSED != it.store.status)
+        expiries = (it.time for it in self.of(on.Aged) if it.store.status != CLOSED)
         calls = self.calls(*CLOSINGS, since=max(expiries, default=0))
         return [call for call in calls if not has_left_it_open(self.end_of(call))]
 
@@ -137,32 +138,30 @@ class HandlerHistory:
         is_whole = store.status == FINAL and len(sizes) == 1 and all(node.can_reach_store for node in members)
         # Where the nodes decide who is lost, the write that removes a member after its absence may still be held.
         may_remove = self.protocol.stretches_ttl and any(node.turn.held for node in self.nodes.values())
-        is_calm = not any(node.trouble_s(now) or (is_whole and may_remove and self.was_away(node)) for node in members)
+        is_calm = not any(
+            self.is_troubled(node) or (is_whole and may_remove and self.was_away(node)) for node in members
+        )
         is_calm &= not any(node.is_recovering for node in members if node.is_ours)
         return WholeRound(members if is_whole else [], now, is_calm)
 
-    def must_last(self, whole: WholeRound, despite: on.Began | None = None) -> bool:
-        """Return whether nothing has happened since that may end a round.
-
-        No node may have joined or left, and the faults of a member's requests must add up to less than the interruption
-        that the heartbeat timeout allows.
-        """
-        faults = self.of(on.Injected, since=whole.since)
-        moves = [call for call in self.calls(*DEPARTURES, since=whole.since) if call is not despite]
-        if faults or not whole.members or any(it.method == Method.JOIN or it.node in whole.members for it in moves):
+    def must_last(self, call: on.Began) -> bool:
+        """Return whether the round was whole when this call began, and nothing has happened since that may end it."""
+        whole = call.whole
+        moves = [it for it in self.calls(*DEPARTURES, since=whole.since) if it is not call]
+        has_moved = any(it.method == Method.JOIN or it.node in whole.members for it in moves)
+        if has_moved or not whole.members or self.of(on.Injected, since=whole.since):
             return False
-        if not any(self.of(on.Struck, node, whole.since) for node in whole.members):
-            return whole.is_calm or self.now - whole.since < QUICK_S
-        return whole.is_calm and all(self._survives_strikes(node, whole.since) for node in whole.members)
-
-    def _survives_strikes(self, node: HandlerNode, since: float) -> bool:
-        protocol, strikes = self.protocol, self.of(on.Struck, node, since)
-        cost_s = sum(protocol.ttl_s / 2 if strike.is_slow else RETRY_S * strike.is_lost for strike in strikes)
-        cost_s += max((self.now - strike.time for strike in strikes if strike.is_held), default=0)
-        beats_late = protocol.stretches_ttl and node.slack_s > RETRY_S
-        return cost_s <= protocol.safe_absence_s and not (node.has_hanging_endpoint or beats_late)
+        is_quick = self.now - whole.since < QUICK_S
+        if any(self.of(on.Struck, node, whole.since) for node in whole.members):
+            return whole.is_calm and is_quick
+        return whole.is_calm or is_quick
 
     # --- nodes ------------------------------------------------------------------------------------------------------
+
+    def is_troubled(self, node: HandlerNode) -> bool:
+        """Return whether a fault or a proxy may delay what the node learns. A real machine may delay it at any time."""
+        has_fault = node.has_hanging_endpoint or bool(node.gate.overtaken) or self.now < node.troubled_until
+        return has_fault or self.job.route.hinders_watches or not self.is_simulated
 
     def last_departure(self, node: HandlerNode, before: on.Began | None = None) -> on.Began | None:
         """Return the node's latest call that joins or leaves."""

@@ -2,27 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
 
-from rallypoint.testing.cluster import Fault, FaultKind
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.agents import POLL_S, HandlerAgents
 from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.events import CLOSED, CallingThread
-from rallypoint.testing.handlers.margins import (
-    CALL_S,
-    JOIN_TIMEOUT_S,
-    KEY_NEWS_S,
-    NEWS_S,
-    OLD_STORE_LASTS_S,
-    WITHDRAWAL_S,
-)
+from rallypoint.testing.handlers.margins import EARLY_EXPIRY_S, ELECTION_S, JUST_BEFORE_S, LATE_EXPIRY_S
 from rallypoint.testing.handlers.node import HandlerNode
-from rallypoint.testing.schedule import Ask, AwaitKey, AwaitTimeout, End, Ending, Idle, Leave, Method
+from rallypoint.testing.schedule import Ask, AwaitKey, AwaitTimeout, End, Ending, Leave, Method
 
 SHORT_WAIT_S = 3.0
-KEYS_PER_MEMBER = 25
-"""Before a long idle time, each member writes so many keys, which must outlast it."""
 HEAD_START_S = 0.05
 """A second thread has begun its call within this time, unless it is a real one."""
 
@@ -41,7 +31,7 @@ class Interface:
                 self._ask(node)
             case Leave():
                 self._leave(node)
-            case AwaitTimeout() if node.call and node.join and node.join.deadline - node.join.time < JOIN_TIMEOUT_S - 1:
+            case AwaitTimeout() if node.call and node.join and node.join.arguments:
                 self._await_timeout(node, node.join)
             case AwaitKey(_, seconds) if node.is_ours and node.member and not node.running:
                 self._cluster.counts["pending waits"] += 1
@@ -50,36 +40,56 @@ class Interface:
                 self._end(node, how)
         self._cluster.hold_all()
 
-    def idle(self, step: Idle) -> None:
+    def idle(self, seconds: float) -> None:
         """Let time pass in a whole round, and then ask each node how many wait."""
         cluster = self._cluster
-        outlast_faults(cluster)
+        self._outlast_faults()
         members = cluster.read_whole_round()
         if not members or not all(node.can_reach_store for node in cluster.living):
             return
         waiting = [node for node in cluster.living if node.call]
         cluster.let_all_run()
-        if step.outage_s:
-            for node in cluster.living:
-                cluster.inject(Fault(FaultKind.CUT_STORE, node.name))
-            cluster.advance(step.outage_s)
-            for node in cluster.living:
-                cluster.recover(node, FaultKind.CUT_STORE)
-        ends_at = cluster.now + step.seconds
-        writers = [node for node in members if node.is_ours and step.seconds > OLD_STORE_LASTS_S]
-        for node in writers:
-            cluster.call(node, "set_keys", *_keys_of(node))
-        if step.seconds >= SHORT_WAIT_S and members[-1].is_ours:
+        ends_at = cluster.now + seconds
+        if seconds >= SHORT_WAIT_S and members[-1].is_ours:
             cluster.call(members[-1], "await_key", "missing", False, SHORT_WAIT_S)
         cluster.advance(ends_at - cluster.now)
         for node in cluster.living:
             if cluster.read_whole_round() == members and (node in members or (node.is_ours and not node.member)):
-                self._poll(node, Method.COUNT_WAITING, on.PolledWhileIdle, cluster.loss_s + NEWS_S)
-        for node in writers:
-            cluster.call(writers[0], "has_keys", *_keys_of(node))
-        watch_round(cluster, members, "a time in which no node has failed or left", waiting)
+                self._poll(node, Method.COUNT_WAITING, on.PolledWhileIdle, cluster.patience_s)
+        cluster.read_store()
+        self._history.record(on.RoundWatched(cluster.now, members[0], members, waiting))
         cluster.counts["idle rounds"] += 1
         cluster.hold_all()
+
+    def let_closed_run_expire(self) -> bool:
+        """Wait for ``closed_ttl``, or the dynamic protocol's ``ttl``. Only the simulator has time for the latter."""
+        cluster, history, protocol = self._cluster, self._history, self._cluster.protocol
+        ttl_s = protocol.closed_for_s if cluster.is_simulated else protocol.closed_ttl_s
+        if cluster.read_store().status != CLOSED or ttl_s == math.inf:
+            return False
+        for node in cluster.living:
+            cluster.kill(node)
+        gone_at = cluster.now + ttl_s + LATE_EXPIRY_S + ELECTION_S * history.has_store_restarted()
+        for closer in history.closers()[:1]:
+            cluster.advance(closer.time + ttl_s - EARLY_EXPIRY_S - JUST_BEFORE_S - cluster.now)
+            cluster.read_store()
+        cluster.advance(gone_at - cluster.now)
+        store = cluster.read_store()
+        history.record(on.Aged(cluster.now, store, ttl_s))
+        protocol.forget_rounds()
+        cluster.counts["reuses"] += 1
+        return True
+
+    def _outlast_faults(self) -> None:
+        """Lose no more replies, and wait until each recent fault has either cost its node the lease, or is over."""
+        cluster = self._cluster
+        for node in cluster.living:
+            node.gate.reply_plan.faults.clear()
+        calm_at = max((node.troubled_until for node in cluster.living), default=0)
+        cluster.advance(min(cluster.protocol.ttl_s, calm_at - cluster.now))
+        members = [node for node in cluster.living if node.is_ours and node.member and node.can_reach_store]
+        cluster.wait_until(lambda: not any(node.is_recovering for node in members), cluster.protocol.lease_gone_s)
+        cluster.catch_up()
 
     def _ask(self, node: HandlerNode) -> None:
         cluster = self._cluster
@@ -104,16 +114,16 @@ class Interface:
         if not (node.member and (members or has_failed)) or (wait and wait.member is not node.member):
             return
         if node not in members:
-            cluster.await_end(wait or self._await_key(node, 2 * KEY_NEWS_S), cluster.now + KEY_NEWS_S)
+            cluster.await_end(wait or self._await_key(node, 2 * cluster.patience_s))
         elif wait:
             cluster.call(next(it for it in reversed(members) if it.is_ours), "set_keys", wait.arguments[0])
-            cluster.await_end(wait, cluster.now + KEY_NEWS_S + cluster.trouble_s(node))
+            cluster.await_end(wait)
 
     def _leave(self, node: HandlerNode) -> None:
         cluster, began_at = self._cluster, self._cluster.now
         if node.is_ours and node.join and node.call:
             node.turn.run_freely()
-            while node.call and cluster.now < began_at + CALL_S:
+            while node.call and cluster.now < began_at + cluster.patience_s:
                 if (end := cluster.call(node, "interrupt")) and end.outcome:
                     break
                 cluster.wait_until(lambda: node.request or not node.call, POLL_S)  # It is still creating its handler.
@@ -125,7 +135,7 @@ class Interface:
     def _await_timeout(self, node: HandlerNode, join: on.Began) -> None:
         cluster = self._cluster
         node.turn.run_freely()
-        cluster.await_end(join, cluster.now + join.deadline - join.time + 2 * WITHDRAWAL_S + cluster.most_slack_s)
+        cluster.await_end(join)
         if not node.member:
             cluster.note_departure(node, join.deadline)
 
@@ -164,29 +174,9 @@ class Interface:
         if end is None or end.outcome is None:
             return False
         node.turn.run_freely()
-        cluster.wait_until(lambda: not node.call, POLL_S if end.outcome is True else CALL_S)
+        cluster.wait_until(
+            lambda: not node.call, POLL_S if end.outcome and cluster.is_simulated else cluster.patience_s
+        )
         cluster.note_departure(node, call.time)
         cluster.counts.update(["waits ended by a second thread", "departures"])
         return True
-
-
-def _keys_of(node: HandlerNode) -> list[str]:
-    return [f"{node.name}/{number}" for number in range(KEYS_PER_MEMBER)]
-
-
-def outlast_faults(cluster: HandlerCluster) -> None:
-    """Lose no more replies, and wait until each recent fault has either cost its node the lease, or is over."""
-    for node in cluster.living:
-        node.gate.reply_plan.faults.clear()
-    calm_at = max((node.troubled_until for node in cluster.living), default=0)
-    cluster.advance(min(cluster.protocol.ttl_s, calm_at - cluster.now))
-    members = [node for node in cluster.living if node.is_ours and node.member and node.can_reach_store]
-    cluster.wait_until(lambda: not any(node.is_recovering for node in members), cluster.protocol.lease_gone_s)
-    cluster.catch_up()
-
-
-def watch_round(
-    cluster: HandlerCluster, members: Sequence[HandlerNode], trial: str, waiting: Sequence[HandlerNode] = ()
-) -> None:
-    cluster.read_store()
-    cluster.history.record(on.RoundWatched(cluster.now, members[0], members, trial, waiting))

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
 from hypothesis.stateful import multiple
 
-from rallypoint.impl.core.options import OPTION_TABLE
 from rallypoint.model.errors import UnusableError
 from rallypoint.testing import schedule as steps
 from rallypoint.testing.cluster import EtcdRoute, Fault, FaultKind, HostKind, JobSpec, NodeKind, NodeSpec
@@ -33,7 +32,7 @@ class MachineActions(MachineBase):
     def _open_cluster(self, cluster: str, nnodes: tuple[int, int], world: Mapping[str, Any]) -> None:
         """Create the world that the arguments of ``run_begins`` describe."""
         subclass, choices = self.check_attributes(cluster), self.effects.choices["run_begins"]
-        for name in "heartbeat", "members", "hosts", "route", "earlier_job", "turns":
+        for name in "heartbeat", "members", "last_call", "hosts", "route", "earlier_job", "turns":
             check_word(f"value of {name}", world[name], choices[name].values)
         self._world = world
         if not (isinstance(nnodes, Sequence) and len(nnodes) == 2 and 1 <= nnodes[0] <= nnodes[1]):
@@ -51,10 +50,12 @@ class MachineActions(MachineBase):
         if cluster == "simulated":
             is_default = world["heartbeat"] == "default" and self.kind is NodeKind.HANDLER
             conf = {**self.conf, **(PROTOCOLS[self.backend].default_heartbeat if is_default else {})}
+            if EtcdRoute(world["route"]).hinders_watches:  # A node that polls could miss a shorter one again and again.
+                conf["last_call_timeout"] = "1"
+            if world["last_call"] == "long":
+                conf["last_call_timeout"] = "3"
             job = replace(job, conf=conf, endpoints=world["endpoints"], store_members=world["members"])
             job = replace(job, hosts=HostKind(world["hosts"]), route=EtcdRoute(world["route"]))
-            if job.route.hinders_watches:  # A node that polls could miss a shorter last call again and again.
-                job = replace(job, conf={**conf, "last_call_timeout": "1"})
         self.cluster = self._resources.enter_context(closing(self.session.create_cluster(job, subclass)))
         self.run = HandlerRun(self.cluster, known_defects=self.known_defects)
         if not self._suits_pytorch():
@@ -67,10 +68,10 @@ class MachineActions(MachineBase):
         if world["is_old"]:
             self.run.perform(Fault(FaultKind.STORE_CLEAR_HISTORY))
 
-    def _start(self, prefix: str, kind: NodeKind | None = None, conf: str = "") -> str:
+    def _start(self, prefix: str, kind: NodeKind | None = None) -> str:
         name = f"{prefix}{self._started[prefix]}"
         self._started[prefix] += 1
-        self.run.perform(steps.Start(name, NodeSpec(kind=kind or self.kind, conf=conf)))
+        self.run.perform(steps.Start(name, NodeSpec(kind=kind or self.kind)))
         return name
 
     def _add_node(self) -> str:
@@ -82,39 +83,8 @@ class MachineActions(MachineBase):
         self.run.compare_with_model()  # From now on, the traces lack that node's writes.
         return self._start("P", NodeKind.PYTORCH_HANDLER)
 
-    @contextmanager
-    def _with_guests(self, count: int, *, are_alone: bool, **options: float) -> Iterator[list[str]]:
-        """Start nodes with time limits of their own, and end them afterwards. The others may leave the run to them.
-
-        No gate holds the requests of a guest, so it has no reason to take longer than its limits.
-        """
-        self.complete_round()
-        if are_alone:
-            for node in sorted(self.cluster.living, key=lambda node: node.member is not None):
-                self.run.perform(steps.Leave(node.name))
-            self.run.perform(steps.Wait(self.cluster.protocol.lease_gone_s))
-        ours = {own: it for own, it in OPTION_TABLE.items() if self.backend.removeprefix("rallypoint-") in it.backends}
-        known = {name for own, option in ours.items() for name in (own, *option.aliases)}
-        conf = ",".join(f"{name}={seconds}" for name, seconds in options.items() if name in known)
-        guests = [self._start("G", conf=conf) for _ in range(count)]
-        yield guests
-        for name in reversed(guests):
-            self.run.leave(name)
-        self.complete_round()
-
     def can_follow(self, earlier_job: str) -> bool:
         return self.node_is_killed is not None or earlier_job in ("none", "closed")  # type: ignore[attr-defined]
-
-    def _skip_ahead(self, seconds: float) -> None:
-        """Let a round outlast every TTL. Its nodes send their heartbeats minutes apart, so this takes little time."""
-        self.run.compare_with_model()  # The model has one heartbeat timeout for all nodes.
-        job, options = self.cluster.job, {"join_timeout": 60, "keep_alive_ttl": 900, "keep_alive_interval": 300}
-        with self._with_guests(max(job.min_nodes, min(2, job.max_nodes)), are_alone=True, **options) as guests:
-            self.run.perform(steps.Meet())
-            self.run.perform(steps.Ask(guests[0]))
-            self.run.perform(steps.Idle(seconds))
-            for name in guests:
-                self.run.perform(steps.Ask(name))
 
     def _run_earlier_job(self, ending: str) -> None:
         """Let other nodes use the run id first, so that etcd has what they leave behind."""
@@ -177,9 +147,7 @@ class MachineActions(MachineBase):
             self.usable_rules.clear()  # No other rule follows.
         while self.run.outsiders:
             self.run.leave(self.run.outsiders.pop())
-        self.living = [name for name in self.living if name not in cluster.nodes or cluster.nodes[name].is_alive]
-        bundle = self.bundles.get("nodes", [])  # No rule knows beforehand which nodes a race will kill.
-        bundle[:] = [entry for entry in bundle if self.names_to_values[entry.name] in self.living]
+        self._forget_dead_nodes()
         while len(self.living) < cluster.job.min_nodes and not self.run.checker.violation:
             self._add_node()
         if then == ROUND and any(node.kind is not self.kind for node in cluster.living):
@@ -189,6 +157,12 @@ class MachineActions(MachineBase):
             if each.has_hanging_endpoint:
                 self.run.perform(steps.Recover(each.name, FaultKind.HANG_ENDPOINT))
         return [name for name in self.living if name not in earlier]
+
+    def _forget_dead_nodes(self) -> None:
+        """Take them out of the bundle, for a rule that does not know beforehand which nodes it will end."""
+        nodes, bundle = self.cluster.nodes, self.bundles.get("nodes", [])
+        self.living = [name for name in self.living if name not in nodes or nodes[name].is_alive]
+        bundle[:] = [entry for entry in bundle if self.names_to_values[entry.name] in self.living]
 
     def _choose_node(self, who: int | str, call: str) -> str:
         """Return a node for this call. A new one stays only if it joins, and an idle one stands in for a busy one.
@@ -257,7 +231,7 @@ class MachineActions(MachineBase):
         for node in nodes:
             self.run.perform(Fault(fault, node))
         back_at = self.cluster.now + self.cluster.protocol.lease_gone_s
-        if self.cluster.most_slack_s < self.cluster.protocol.ttl_s:  # Otherwise the answer takes long.
+        if self.cluster.is_simulated:  # A node whose requests have been held may take 20 s to answer.
             self.run.perform(steps.Call(nodes[0], Method.COUNT_WAITING))
         self.run.perform(steps.Wait(round(max(0.0, back_at - self.cluster.now), 1)))
         self._go_on(meanwhile)

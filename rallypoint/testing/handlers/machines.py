@@ -49,7 +49,6 @@ class CreateBackendMachine(RendezvousMachine):
     max_standbys = 0
     node_leaves = node_is_killed = node_is_paused_beyond_its_lease = node_is_cut_off = None  # type: ignore[assignment]
     etcd_has_an_outage = join_times_out = newcomers_wait_in_vain = pytorch_node_joins = None  # type: ignore[assignment]
-    member_is_away = all_nodes_stand_still = guests_outlast_their_timeouts = None  # type: ignore[assignment]
     worker_waits_for_a_key = None  # type: ignore[assignment]
 
 
@@ -62,9 +61,8 @@ class PyTorchEtcdMachine(RendezvousMachine):
     kind = NodeKind.PYTORCH_HANDLER
     conf: ClassVar[dict[str, str]] = {"last_call_timeout": "0", "keep_alive_ttl": "2", "closed_ttl": "3600"}
     join_times_out = pytorch_node_joins = None  # type: ignore[assignment]
-    calls_race_under_faults = old_writes_arrive = member_is_away = all_nodes_stand_still = None  # type: ignore[assignment]
-    guests_outlast_their_timeouts = guest_calls_during_an_outage = None  # type: ignore[assignment]
-    worker_waits_for_a_key = None  # type: ignore[assignment]
+    calls_race_under_faults = old_writes_arrive = worker_waits_for_a_key = None  # type: ignore[assignment]
+    nodes_depart_down_to = None  # type: ignore[assignment]
 
 
 class PyTorchDynamicMachine(PyTorchEtcdMachine):

@@ -11,7 +11,7 @@ from rallypoint.testing.cluster import FaultKind, NodeKind
 from rallypoint.testing.gates.injector import InterceptedRequest
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.backend_calls import BackendCall
-from rallypoint.testing.handlers.margins import HANG_LAG_S, JOIN_TIMEOUT_S, MAX_SLACK_S, RETRY_LAG_S, SLACK_PER_REPLY
+from rallypoint.testing.handlers.margins import HANG_LAG_S, RETRY_LAG_S
 from rallypoint.testing.proxies.proxy import Exchange
 from rallypoint.testing.schedule import Method
 
@@ -72,7 +72,6 @@ class HandlerNode:
 
     name: str
     kind: NodeKind
-    options: Mapping[str, str] = field(default_factory=dict)  # These go before the options of the job.
     host: NodeHost = field(init=False)
     turn: Turn = field(default_factory=Turn)
 
@@ -87,7 +86,6 @@ class HandlerNode:
     exit_code: int | None = None
     faults: dict[FaultKind, float] = field(default_factory=dict)  # those that last, each with its beginning
     cuts: int = 0  # how often it has lost a connection or a message
-    slack_s: float = 0.0  # what it may add to its short deadlines, because its store has seemed slow
     troubled_until: float = 0.0  # Until then, it may still be getting over a fault of a request.
 
     request: Any = None  # the model's request that has no reply yet
@@ -135,20 +133,16 @@ class HandlerNode:
                 self.troubled_until = max(self.troubled_until, event.time + HANG_LAG_S)
             case on.Struck() if event.is_lost:
                 self.cuts, self.is_recovering = self.cuts + 1, True
-                self.slack_s = MAX_SLACK_S if event.is_slow else self.slack_s
                 lag_s = HANG_LAG_S if event.is_slow else RETRY_LAG_S
                 self.troubled_until = max(self.troubled_until, event.time + lag_s)
-            case on.Delayed():
-                self.slack_s = max(self.slack_s, min(MAX_SLACK_S, SLACK_PER_REPLY * event.seconds))
-                if event.is_overtaken:
-                    self.troubled_until = max(self.troubled_until, event.time + min(HANG_LAG_S, event.seconds))
-                    self.is_recovering = True
+            case on.Delayed() if event.is_overtaken:
+                self.troubled_until = max(self.troubled_until, event.time + min(HANG_LAG_S, event.seconds))
+                self.is_recovering = True
 
     def _note_fault(self, kind: FaultKind, now: float) -> None:
         if kind in (FaultKind.KILL, FaultKind.PAUSE, *CUTS, *ENDPOINT_FAULTS):
             self.faults.setdefault(kind, now)
         self.cuts += kind in (FaultKind.RESET, FaultKind.LOSE_REQUEST, *CUTS, *ENDPOINT_FAULTS)
-        self.slack_s = MAX_SLACK_S if kind in (FaultKind.HANG_STORE, *ENDPOINT_FAULTS) else self.slack_s
         self.is_recovering |= kind in RESTARTS
 
     def running_in(self, thread: on.CallingThread) -> on.Began | None:
@@ -186,10 +180,6 @@ class HandlerNode:
         return self.kind is NodeKind.FOREIGN_HANDLER
 
     @property
-    def has_own_heartbeat(self) -> bool:
-        return any(name.startswith("keep_alive_") for name in self.options)
-
-    @property
     def is_alive(self) -> bool:
         return self.exit_code is None
 
@@ -212,14 +202,6 @@ class HandlerNode:
     @property
     def is_ready(self) -> bool:
         return self.can_reach_store and not self.call
-
-    @property
-    def join_timeout_s(self) -> float:
-        return float(self.options.get("join_timeout", JOIN_TIMEOUT_S))
-
-    def trouble_s(self, now: float) -> float:
-        """Return by how much faults may still delay what the node learns."""
-        return HANG_LAG_S if self.has_hanging_endpoint or self.gate.overtaken else max(0.0, self.troubled_until - now)
 
     def trace_lengths(self) -> TraceLengths:
         return {path: len(lines) for path, lines in self.host.read_traces().items()}

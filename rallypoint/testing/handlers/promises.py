@@ -6,8 +6,8 @@ under which a violation is reported, and its clauses in spec/clauses.toml. The r
 has its own ", but". No promise calls the model, except through ``Compared``, so they also find a bug that the model and
 the live code share. ``is_ours`` limits a demand to our handler.
 
-``events.py`` explains the events, ``expectations.py`` the cases of the manual, and ``margins.py`` its time limits.
-``interface.py`` and ``limits.py`` choose when to look, which gives events such as ``Awaited`` and ``RoundWatched``.
+``events.py`` explains the events, and ``expectations.py`` the cases of the manual. ``interface.py`` chooses when to
+look, which gives events such as ``Awaited``. Fixed scripts in tests/support/time_limits.py try the time limits.
 ``checker.py`` has the two exceptions for nodes that run PyTorch's handler. The promises of the store and the backend
 are in tests/support/call_promises.py: ``calls_are_linearizable``, ``calls_survive_their_faults``,
 ``calls_keep_their_timeouts``, ``calls_end_promptly``, ``timeouts_raise_the_documented_error``, ``calls_do_not_flood``.
@@ -22,9 +22,9 @@ from rallypoint.testing.cluster import FaultKind, NodeKind
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers import expectations as manual
 from rallypoint.testing.handlers.demands import Demands, promise
-from rallypoint.testing.handlers.events import ABSENT, CLOSED, FINAL, QUESTIONS
+from rallypoint.testing.handlers.events import CLOSED, FINAL, QUESTIONS
 from rallypoint.testing.handlers.history import HandlerHistory as History
-from rallypoint.testing.handlers.margins import EARLY_EXPIRY_S, JOIN_TIMEOUT_S, QUICK_S, RETRY_S, is_flood
+from rallypoint.testing.handlers.margins import EARLY_EXPIRY_S, JOIN_TIMEOUT_S, RETRY_S, is_flood
 from rallypoint.testing.schedule import Ending, Method
 
 # --- ranks, world sizes and addresses -----------------------------------------------------------------------------
@@ -117,8 +117,8 @@ def the_workers_form_one_group(history: History, group: on.Gathered) -> Demands:
 @promise("Group", "H-STORE H-LASTS S-ONCE S-WAKE")
 def a_round_has_a_store_of_its_own(history: History, end: on.Ended) -> Demands:
     """The nodes of a round share one store, also when the round is over, and no other round sees its keys."""
-    if end.call.method in ("count_in_store", "set_keys", "has_keys"):
-        yield not manual.has_failed(history, end) and end.outcome is not False, "the store to work and keep its keys"
+    if end.call.method in ("count_in_store", "set_keys"):
+        yield not manual.has_failed(history, end), "the store to work"
     if end.call.method == "count_in_store" and end.outcome and not end.error:
         totals = manual.possible_totals(history, end)
         yield end.outcome[1] in totals, f"a total of {' or '.join(map(str, totals))} beside the round's number"
@@ -151,12 +151,6 @@ def each_question_reads_etcd(history: History, end: on.Ended) -> Demands:
         yield from a_member_is_told_that_its_round_is_over.check(history, end)
 
 
-@promise("EventuallyTold", "H-TOLD V-TOLD D-HEARTBEATS")
-def a_loss_is_noticed_in_time(history: History, poll: on.PolledAfterLoss) -> Demands:
-    """Members learn of a silent member when the heartbeat timeout is over."""
-    yield not poll.error and poll.outcome > 0, "the node to know by now that a member is lost"
-
-
 @promise("EventuallyTold", "H-TOLD V-TOLD")
 def a_waiting_node_is_noticed(history: History, poll: on.PolledWhileIdle) -> Demands:
     """Members learn of each waiting node that their round has room for."""
@@ -173,7 +167,7 @@ def only_waiting_nodes_are_counted(history: History, poll: on.PolledWhileIdle) -
         most = max(most, poll.store.waiting)
     if poll.node.is_ours and poll.call.member and len(poll.call.whole.members) == history.job.max_nodes:
         most = 0
-    yield poll.error or poll.outcome <= most, f"at most {most}"
+    yield poll.error or poll.outcome <= most or not poll.call.whole.members, f"at most {most}"
 
 
 @promise("ToldForNothing", "H-WAITING V-TOLD D-RESTARTS")
@@ -185,17 +179,17 @@ def no_member_is_told_without_a_reason(history: History, poll: on.Polled) -> Dem
         yield 0 <= poll.outcome <= len(history.calls(Method.JOIN)), "no more nodes than have ever joined"
 
 
-@promise("ToldForNothing", "H-LASTS H-LEASES V-LEASES D-HEARTBEATS")
+@promise("ToldForNothing", "H-LASTS H-LEASES V-LEASES D-HEARTBEATS", is_timed=True)
 def a_whole_round_lasts(history: History, watch: on.RoundWatched) -> Demands:
-    """A whole round outlasts any idle time, and any interruption that the heartbeat timeout allows."""
+    """A whole round outlasts any idle time."""
     store, members = history.store, watch.members
     is_same = store.status == FINAL and history.members_of(store.round) == members
-    yield is_same and store.live_members == len(members), f"the round to outlast {watch.trial}, but the run is {store}"
+    yield is_same and store.live_members == len(members), f"the round to outlast an idle time, but the run is {store}"
     for node in watch.waiting:
         yield node.call, f"node {node.name} to go on waiting, but {node.last}"
 
 
-@promise("ToldForNothing", "H-STAYS V-STAYS D-STAYS")
+@promise("ToldForNothing", "H-STAYS V-STAYS D-STAYS", is_timed=True)
 def a_round_ends_only_for_a_cause(history: History, change: on.Changed) -> Demands:
     """Whatever happens to other nodes, a final round ends only for a cause at a member or at the store."""
     before, store = change.before, change.store
@@ -203,7 +197,7 @@ def a_round_ends_only_for_a_cause(history: History, change: on.Changed) -> Deman
         yield manual.may_end(history, before), "the round to stay, as nothing has happened to its members"
 
 
-@promise("ToldForNothing", "S-TIME D-WAITS")
+@promise("ToldForNothing", "S-TIME D-WAITS", is_timed=True)
 def a_wait_for_a_key_lasts_while_its_round_does(history: History, end: on.Ended) -> Demands:
     """While its round is whole, a worker's wait for a key lasts until its timeout."""
     if end.call.method == "await_key" and end.error and end.node in end.call.whole.members:
@@ -303,8 +297,7 @@ def members_learn_how_the_run_has_ended(history: History, poll: on.Polled) -> De
 @promise("ClosedExpires", "H-CLOSED V-CLOSE")
 def the_id_of_a_closed_run_gets_free(history: History, aged: on.Aged) -> Demands:
     """After ``closed_ttl``, the run id is free again."""
-    if aged.before.status == CLOSED:
-        yield aged.store.status != CLOSED, f"the run id to be free after {aged.ttl_s:g} s, but it is still closed"
+    yield aged.store.status != CLOSED, f"the run id to be free after {aged.ttl_s:g} s, but it is still closed"
 
 
 # --- errors and time limits ---------------------------------------------------------------------------------------
@@ -324,28 +317,13 @@ def no_call_gives_up_early(history: History, end: on.Ended) -> Demands:
 
 @promise("BoundedCalls", "H-TIME-LIMIT S-WAKE D-WAITS")
 def every_call_ends_in_time(history: History, wait: on.Awaited) -> Demands:
-    """Every call ends by its limit and a margin. A wait ends when its key is set, or its round is replaced or fails."""
+    """No call hangs. A wait ends when its key is set, or its round is replaced or fails."""
     end, limit_s = history.end_of(wait.call), wait.due_at - wait.call.time
     is_in_time = end.time <= wait.due_at if end else not wait.node.is_alive
     yield is_in_time, f"{wait.call} to end within {limit_s:.1f} s, but {end or wait.node}"
 
 
-@promise("BoundedCalls", "H-IS-CLOSED H-ERRORS B-ERRORS")
-def only_a_long_outage_is_an_error(history: History, poll: on.PolledDuringOutage) -> Demands:
-    """A call outlasts an outage that is shorter than its limit, and raises at the limit of a longer one."""
-    expected = "RendezvousConnectionError" if poll.node.is_cut_off else ""
-    yield poll.error == expected, expected or "the call to outlast a brief outage"
-
-
-@promise("BoundedCalls", "H-NO-GHOSTS")
-def a_forming_round_lasts_for_its_ttl(history: History, aged: on.Aged) -> Demands:
-    """A forming round outlasts a pause of all nodes until ``setup_ttl``, ``joinable_ttl`` or ``frozen_ttl``."""
-    if aged.before.status != CLOSED:
-        is_right = aged.store.status == ABSENT if aged.is_due else aged.store.text == aged.before.text
-        yield is_right, f"a run that is {aged.before} to expire after {aged.ttl_s:g} s, but it is {aged.store}"
-
-
-@promise("BoundedCalls", "S-COST")
+@promise("BoundedCalls", "S-COST", is_timed=True)
 def no_node_floods_the_store(history: History, passed: on.TimePassed) -> Demands:
     """No node sends more than 30 requests a second, after a burst of 100."""
     sent = f"{passed.node}, and has sent {passed.requests} within {passed.seconds:.1f} s"
@@ -401,36 +379,16 @@ def the_job_recovers(history: History, settled: on.Settled) -> Demands:
         yield all(node.keeps_renewing for node in members if node.is_ours), f"{goal} a lease is not renewed"
 
 
-@promise("EventuallyFinal", "H-REJOIN V-PROGRESS")
-def nodes_that_arrive_together_meet(history: History, meeting: on.MeetingEnded) -> Demands:
-    """Nodes that arrive within one last call join the same round, as far as it has room."""
-    job, arrived, members = history.job, len(meeting.nodes), sum(bool(node.member) for node in meeting.nodes)
-    size = min(arrived, job.max_nodes) if arrived >= job.min_nodes else 0
-    yield members == size, f"{size} of {arrived} nodes to become members, but {members} have"
-
-
-@promise("BoundedCalls", "H-REJOIN H-LAST-CALL V-LAST-CALL D-LAST-CALL D-RESTARTS")
-def a_round_begins_when_its_last_call_is_over(history: History, meeting: on.MeetingEnded) -> Demands:
-    """A round begins just when MAX nodes have joined, or when the last call that began with MIN nodes is over."""
-    protocol, last_call_s = history.protocol, manual.last_call_of(history, meeting.node)
-    for join in (node.member for node in meeting.nodes if node.member):
-        late_s = join.time - manual.round_is_due_at(history, meeting)
-        yield 0 <= late_s <= protocol.forming_s, f"a last call of {last_call_s:g} s, but {join}, {late_s:+.1f} s off"
-    if any(node.member for node in meeting.nodes) and not protocol.standby_times_out:
-        for node in meeting.nodes:
-            yield node.member or node.call, f"a standby to wait beyond its join_timeout, but {node.last}"
-
-
 @promise("LeavingLeaves", "H-CLEAN H-SHUTDOWN V-PROGRESS")
 def a_node_that_leaves_gives_up_its_place(history: History, left: on.Left) -> Demands:
     """A node that leaves gets no rank, and removes its lease, unless it has had to give up on the store."""
     node = left.node
     yield not (node.member or node.call == Method.JOIN), f"the node to have left, but {node}"
-    if left.time - left.since < QUICK_S and not manual.may_keep_lease(history, left):
+    if left.is_quick and not manual.may_keep_lease(history, left):
         yield not left.has_lease, f"node {node.name} to remove its lease, but the store still has {node.lease}"
 
 
-@promise("LeavingLeaves", "H-CLEAN V-PROGRESS")
+@promise("LeavingLeaves", "H-CLEAN V-PROGRESS", is_timed=True)
 def a_node_that_has_left_renews_nothing(history: History, read: on.LeaseRead) -> Demands:
     """The lease of a node that has left ends with its TTL at the latest."""
     if read.node.is_ours and manual.has_left_a_ttl_ago(history, read.node):

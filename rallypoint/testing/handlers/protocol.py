@@ -14,7 +14,7 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 from rallypoint.testing.cluster import FaultKind, JobSpec
 from rallypoint.testing.handlers.events import StoredRun
 from rallypoint.testing.handlers.gate import AppliedWrite, NodeGate
-from rallypoint.testing.handlers.margins import CLOSING_LIMIT_S, FORMING_S, JUST_BEFORE_S, LATE_EXPIRY_S
+from rallypoint.testing.handlers.margins import CLOSING_LIMIT_S, JOIN_TIMEOUT_S, LATE_EXPIRY_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.proxies.proxy import Exchange
 from rallypoint.testing.traces.files import Source
@@ -46,15 +46,6 @@ class HandlerProtocol(ABC):
     """Whether the other members learn of a lost one only when their round ends."""
     failure_replaces_outcome: ClassVar[bool] = True
     """Whether a member's failure still becomes the outcome of a run that is closed."""
-    standby_times_out: ClassVar[bool] = True
-    ends_last_call_early: ClassVar[bool] = False
-    """Whether members that join again wait only for the nodes that they know of."""
-    operations_beyond_deadline: ClassVar[int] = 0
-    """How many unanswered operations a call can still wait for when its deadline has passed."""
-    safe_share_of_ttl: ClassVar[float] = 2 / 3
-    """A round outlasts an interruption of this part of the heartbeat timeout."""
-    forming_s: ClassVar[float] = FORMING_S
-    """How late a node that has waited for long learns that its round is complete."""
     answer_lag_s: ClassVar[float] = 0.0
     """How far the answer of a handler may be behind the store."""
     closing_lag_s: ClassVar[float] = 0.0
@@ -76,6 +67,10 @@ class HandlerProtocol(ABC):
         self.closed_ttl_s = float(self.conf.get("closed_ttl", math.inf))
 
     @property
+    def join_timeout_s(self) -> float:
+        return float(self.conf.get("join_timeout", JOIN_TIMEOUT_S))
+
+    @property
     def ttl_s(self) -> float:
         """After this time, a silent node is lost."""
         return float(self.conf["keep_alive_ttl"])
@@ -86,25 +81,14 @@ class HandlerProtocol(ABC):
         return self.ttl_s + LATE_EXPIRY_S
 
     @property
-    def safe_absence_s(self) -> float:
-        return self.ttl_s * self.safe_share_of_ttl - JUST_BEFORE_S
-
-    @property
     def closed_for_s(self) -> float:
         """After this time, a closed run that all nodes have left is gone."""
         return self.closed_ttl_s
 
-    def closing_limit_s(self, options: Mapping[str, str]) -> float:
-        """Return for how long a node with these options tries to close the run."""
-        return min(CLOSING_LIMIT_S, float(options.get("join_timeout", math.inf)))
-
-    def forming_round_expiry(self) -> tuple[float, float] | None:
-        """Return when the state of the round that is forming was written and its TTL, or None if it has none."""
-        return None
-
-    def must_await_heartbeats(self) -> bool:
-        """Return whether new nodes may first wait to see who else lives. Ask this while no node joins."""
-        return self.forming_round_expiry() is not None
+    @property
+    def closing_limit_s(self) -> float:
+        """For so long, a node tries to close the run."""
+        return min(CLOSING_LIMIT_S, self.join_timeout_s)
 
     def read_extra_data(self, round_number: int) -> Mapping[str, str]:
         return {}

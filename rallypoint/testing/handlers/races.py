@@ -8,8 +8,6 @@ from rallypoint.testing.gates.faults import Plan, Symptom, parse_faults
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.agents import HandlerAgents
 from rallypoint.testing.handlers.cluster import HandlerCluster
-from rallypoint.testing.handlers.interface import watch_round
-from rallypoint.testing.handlers.margins import ATTEMPT_S, CALL_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.process import EXTRA_DATA_ROUND
 from rallypoint.testing.schedule import Act, Begin, Method
@@ -21,8 +19,6 @@ HEARTBEAT_WAIT_S = 4.0
 """A node that sends heartbeats has sent one within this time."""
 OUTCOMES = (Act.SUCCEEDED, Act.FAILED)
 EXTRA_DATA_ACTS = (Act.PUBLISH, Act.LOAD)
-HARMLESS_CALLS = (Act.RENEW, Act.ADD, *on.QUESTIONS, *EXTRA_DATA_ACTS)
-"""These give a round no reason to end."""
 
 
 class Races:
@@ -30,18 +26,14 @@ class Races:
         self._cluster = cluster
         self._history = cluster.history
         self._agents = agents
-        self._acts: list[Act] = []
+        self._has_begun = False
         self._calls: list[on.Began] = []  # These must end with the race. A join goes on after it.
-        self._whole = on.WholeRound((), 0, is_calm=False)  # This is the round at the beginning of the race.
 
     def begin(self, step: Begin, node: HandlerNode) -> None:
         cluster = self._cluster
         if (act := self._possible_call(node, step.call)) is None:
             return
-        if not self._acts:
-            cluster.read_store()
-            self._whole = self._history.whole_round()
-        self._acts.append(act)
+        self._has_begun = True
         cluster.counts[f"race call={act.value}"] += 1
         if not (node.is_ours or node.call):  # As PyTorch's does, ``create_backend`` asks each endpoint only once.
             cluster.call(node, "describe")
@@ -85,17 +77,16 @@ class Races:
         cluster = self._cluster
         for node in cluster.nodes.values():
             node.gate.plan.drop_holds()
-        if self._acts:
+        if self._has_begun:
             self.proceed(math.inf)
             for call in self._calls:
-                cluster.await_end(call, cluster.now + self._patience_s(call) + LOAD_TIMEOUT_S)
+                cluster.await_end(call)
             cluster.hold_all()
-            self._watch_round()
             cluster.counts["races"] += 1
             for node in cluster.living:
                 if node.gate.plan.call != Method.JOIN:
                     node.gate.end_faults()
-            self._acts, self._calls = [], []
+            self._has_begun, self._calls = False, []
         if self._history.calls(*EXTRA_DATA_ACTS):
             self._history.record(on.ExtraDataRead(cluster.now, cluster.protocol.read_extra_data(EXTRA_DATA_ROUND)))
 
@@ -122,21 +113,5 @@ class Races:
     def _let_calls_go_on(self) -> None:
         """Wait until each call has ended, is held, or has had its time to wait for others."""
         for call in self._calls:
-            node, seconds = call.node, BRIEF_WAIT_S if call.method == Act.LOAD else self._patience_s(call)
+            node, seconds = call.node, BRIEF_WAIT_S if call.method == Act.LOAD else self._cluster.patience_s
             self._cluster.wait_until(lambda: node.gate.overtaken or call not in node.running, seconds)  # noqa: B023
-
-    def _patience_s(self, call: on.Began) -> float:
-        faults = len(call.node.gate.plan.faults) + len(self._history.of(on.Struck, call.node, call.time))
-        return CALL_S + self._cluster.most_slack_s + ATTEMPT_S * faults
-
-    def _watch_round(self) -> None:
-        """If the faults were too few to end the round, let the heartbeat timeout pass, and look at the round."""
-        cluster, members = self._cluster, self._whole.members
-        is_harmless = all(act in HARMLESS_CALLS for act in self._acts) and all(node.is_ours for node in members)
-        if cluster.is_simulated and is_harmless and self._history.must_last(self._whole):
-            cluster.let_all_run()
-            cluster.advance(cluster.protocol.lease_gone_s)
-            cluster.hold_all()
-            if self._history.must_last(self._whole):
-                cluster.counts["rounds that had to survive"] += 1
-                watch_round(cluster, members, "the faults of a race")

@@ -21,7 +21,7 @@ from rallypoint.testing.handlers.events import CLOSED, CallingThread, StoredRun
 from rallypoint.testing.handlers.gate import AppliedWrite
 from rallypoint.testing.handlers.history import HandlerHistory
 from rallypoint.testing.handlers.hosts import EXITED, Hosts
-from rallypoint.testing.handlers.margins import CALL_S, HANG_LAG_S, READ_TIMEOUT_S, SLACK_LASTS_S
+from rallypoint.testing.handlers.margins import PATIENCE_S, READ_TIMEOUT_S
 from rallypoint.testing.handlers.node import CUTS, HandlerNode
 from rallypoint.testing.handlers.process import HandlerConfig, Invocation
 from rallypoint.testing.handlers.protocol import HandlerProtocol
@@ -46,8 +46,9 @@ class Recorder(Cluster):
         super().__init__(job)
         self.hosts = hosts
         self.is_simulated = hosts.is_simulated
+        self.patience_s = PATIENCE_S["simulated" if self.is_simulated else "real"]
         self.protocol = self._protocol_type(hosts.server, run_id, job, lambda: hosts.now)
-        self.history = HandlerHistory(self.protocol)
+        self.history = HandlerHistory(self.protocol, is_simulated=self.is_simulated)
         self.nodes = self.history.nodes
         self.recording = Recording(self.history)
         self.counts: Counter[str] = Counter()
@@ -93,7 +94,7 @@ class Recorder(Cluster):
                 self.history.record(on.Exited(self.now, node, node.host.reap(), ""))
 
     def start_node(self, name: str, spec: NodeSpec = NodeSpec(kind=NodeKind.HANDLER)) -> None:  # noqa: B008
-        node = HandlerNode(name, spec.kind, spec.options)
+        node = HandlerNode(name, spec.kind)
         node.start_on(self.hosts.start(node, self.protocol, partial(self._configure, node)))
         self.nodes[name] = node
         self.counts["processes"] += 1
@@ -104,29 +105,13 @@ class Recorder(Cluster):
         is_alike = job.hosts is HostKind.ALIKE and node.is_ours and self.is_simulated
         place = {"backend": job.backend, "endpoint": endpoint, "run_id": self.protocol.run_id}
         own = {"min_nodes": job.min_nodes, "max_nodes": job.max_nodes, "local_addr": None if is_alike else address}
-        parameters = {**self.protocol.conf, **node.options, **place, **own}
+        parameters = {**self.protocol.conf, **place, **own}
         if device == "npu" and parameters.keys().isdisjoint(NPU_CONF):
             parameters |= NPU_CONF
         # If PyTorch's dynamic handler shares a TCPStore, it fails when a node joins a running job (defect D-A).
         environment = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": str(int(job.kind is not NodeKind.PYTORCH_HANDLER))}
         bug = "" if node.kind is NodeKind.PYTORCH_HANDLER else job.bug
         return HandlerConfig(node.kind, parameters, environment, address, device, bug, job.workers, self._subclass)
-
-    # --- margins that depend on what has happened -------------------------------------------------------------------
-
-    @property
-    def most_slack_s(self) -> float:
-        return max((node.slack_s for node in self.nodes.values()), default=0)
-
-    @property
-    def loss_s(self) -> float:
-        """After this time, a silent node is lost."""
-        stretch_s = min(SLACK_LASTS_S, len(self.nodes) * self.most_slack_s)
-        return self.protocol.ttl_s + (stretch_s if self.protocol.stretches_ttl else 0)
-
-    def trouble_s(self, node: HandlerNode) -> float:
-        """Return by how much faults, or a proxy, may delay what the node learns."""
-        return HANG_LAG_S if self.job.route.hinders_watches else node.trouble_s(self.now)
 
     # --- calls ------------------------------------------------------------------------------------------------------
 
@@ -145,17 +130,16 @@ class Recorder(Cluster):
 
     def _limit_s(self, node: HandlerNode, method: str, arguments: Sequence[Any]) -> float:
         if method in (Method.JOIN, "await_key", "load_extra_data"):
-            return float(arguments[-1]) if arguments else node.join_timeout_s
+            return float(arguments[-1]) if arguments else self.protocol.join_timeout_s
         if method in on.CLOSINGS:
-            return self.protocol.closing_limit_s(node.options)
+            return self.protocol.closing_limit_s
         if method in on.QUESTIONS and not node.is_ours:
-            return float(node.options.get("read_timeout", READ_TIMEOUT_S))
+            return float(self.protocol.conf.get("read_timeout", READ_TIMEOUT_S))
         cut_off_at = min(node.faults.get(kind, math.inf) for kind in CUTS)
-        return cut_off_at + node.join_timeout_s - self.now if method in on.QUESTIONS else math.inf
+        return cut_off_at + self.protocol.join_timeout_s - self.now if method in on.QUESTIONS else math.inf
 
     def await_end(self, call: on.Began, due_at: float | None = None) -> on.Ended | None:
-        """By default, the call has as much time from now on as one that waits for no other node."""
-        due_at = self.now + CALL_S + self.most_slack_s if due_at is None else due_at
+        due_at = self.now + self.patience_s if due_at is None else due_at
         self.wait_until(lambda: call not in call.node.running, due_at - self.now)
         self.history.record(on.Awaited(self.now, call.node, call, due_at))
         return self.history.end_of(call)
@@ -301,7 +285,7 @@ class Recorder(Cluster):
 
     def _on_result(self, call: on.Began, outcome: Any) -> None:
         node, store = call.node, self.read_store()
-        was_troubled = bool(self.trouble_s(node) or self.history.of(on.Struck, node, call.time))
+        was_troubled = self.history.is_troubled(node) or bool(self.history.of(on.Struck, node, call.time))
         end = on.Ended(self.now, node, call, outcome, store, was_troubled)
         if outcome:
             self.log(node.name, f"{call.method}: {outcome}")

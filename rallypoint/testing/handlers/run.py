@@ -18,7 +18,6 @@ from rallypoint.testing.handlers.checker import HANDLER_INVARIANTS, PROMISES, Pr
 from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.events import CLOSED, FINAL
 from rallypoint.testing.handlers.interface import Interface
-from rallypoint.testing.handlers.limits import Limits
 from rallypoint.testing.handlers.margins import ELECTION_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.races import Races
@@ -57,7 +56,6 @@ class HandlerRun(JobRun):
         replacement = NodeSpec(kind=cluster.job.kind)
         self._agents = HandlerAgents(cluster, self.checker, lambda: self._start(self.unused_name("R"), replacement))
         self._interface = Interface(cluster, self._agents)
-        self._limits = Limits(cluster, self._agents)
         self._races = Races(cluster, self._agents)
         self._in_turn: Callable[[list[HandlerNode]], Iterable[HandlerNode]] = list
         self._backend_calls: list[BackendCall] = []
@@ -129,7 +127,7 @@ class HandlerRun(JobRun):
             deviation = find_deviation(calls)
         elif NodeKind.HANDLER in kinds and (recorded := cluster.recording.read_traces()):
             try:
-                if len(kinds) > 1 or any(node.has_own_heartbeat for node in cluster.nodes.values()):
+                if len(kinds) > 1:
                     counts["requests replayed alone"] = len(replay_each_worker(recorded.rules, recorded.histories))
                 else:
                     size = replay(recorded.rules, recorded.histories)
@@ -243,8 +241,8 @@ class HandlerRun(JobRun):
                 self._agents.call(nodes[name], method, timeout_s)
             case steps.Ask() | steps.Leave() | steps.AwaitTimeout() | steps.AwaitKey() | steps.End():
                 self._interface.perform(step)
-            case steps.Idle():
-                self._interface.idle(step)
+            case steps.Idle(seconds):
+                self._interface.idle(seconds)
             case steps.Advance(name, until) if name in nodes and nodes[name].can_reach_store:
                 self._advance(nodes[name], until)
                 self.cluster.deliver_late_requests(only_due=True)
@@ -273,8 +271,6 @@ class HandlerRun(JobRun):
                 held = steps.Begin(name, call, "next: held for 1 step", max(0, request - 1))
                 for part in (held, steps.Begin(rival, rival_call), steps.Conclude()):
                     self._control(part)
-            case steps.Meet() | steps.Absence() | steps.Outage() | steps.StandStill() if self.cluster.is_simulated:
-                self._limits.perform(step)
 
     def _observe(self) -> None:
         self._agents.observe()
@@ -304,7 +300,7 @@ class HandlerRun(JobRun):
     def _reuse_run_id(self) -> None:
         if self.cluster.job.kind is NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND:
             self.compare_with_model()
-        if self._limits.let_closed_run_expire():  # In the model of the backend, no state expires.
+        if self._interface.let_closed_run_expire():  # In the model of the backend, no state expires.
             self._expired_nodes.update(self.cluster.nodes.values())
 
     def _advance(self, node: HandlerNode, until: Until) -> None:

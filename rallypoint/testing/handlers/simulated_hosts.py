@@ -26,6 +26,7 @@ from rallypoint.testing.simulation.handler_program import HandlerProgram
 from rallypoint.testing.simulation.kernel import Task, World, current_process
 from rallypoint.testing.simulation.network import Network, NetworkProcess
 from rallypoint.testing.simulation.requests import MemoryTrace
+from rallypoint.testing.simulation.sizes import give_sizes
 
 HIGHEST_PID = 999
 MAX_SKEW_S = 3600
@@ -129,6 +130,7 @@ class SimulatedHosts(Hosts):
         process.handler = _SimulatedHandler(config, partial(self._report, node), self._program.module)
         process.on_death.append(partial(self._report, node, EXITED, None))
         self._program.prepare(process)
+        give_sizes(self._program, process, self._job.seed)
         Task(process, process.handler.serve)
         read_traces = process.traces.copy
         return NodeHost(address, process.pid, gate, process.receive, process.take_signal, process.reap, read_traces)

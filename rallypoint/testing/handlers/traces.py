@@ -87,8 +87,7 @@ class Recording:
         return self.run
 
     def _read_files(self) -> list[tuple[HandlerNode, Path, list[str]]]:
-        """The model has one heartbeat timeout for all nodes, so it cannot replay a node that has another one."""
-        nodes = [node for node in self._nodes.values() if not node.has_own_heartbeat]
+        nodes = self._nodes.values()
         return [(node, path, lines) for node in nodes for path, lines in node.host.read_traces().items()]
 
     def _history(self, node: HandlerNode, source: Source) -> History:

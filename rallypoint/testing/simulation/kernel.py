@@ -13,8 +13,10 @@ import random
 import signal
 import traceback
 from collections.abc import Callable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from heapq import heappop, heappush
+from types import FrameType
 from typing import Any, Protocol
 
 import greenlet  # type: ignore[import-untyped]
@@ -53,6 +55,8 @@ class _Processor:
 
 
 PROCESSOR = _Processor()
+CALLER: ContextVar[Task | None] = ContextVar("caller", default=None)
+"""The thread for which the running one works. An operation of a handler inherits it from its call."""
 
 
 class World:
@@ -206,8 +210,6 @@ class Task:
         self.joiners = WaitQueue()
         self.local_values: dict[object, object] = {}
         self.thread: object = self
-        self.parent = PROCESSOR.task
-        """The thread that has started this one, if any."""
         self.ident = next(self.world.pids)
         self._turn = 0
         self._calls = self._countdown_at_start = 0
@@ -296,7 +298,14 @@ class Task:
         finally:
             PROCESSOR.task = None
 
+    @property
+    def frame(self) -> FrameType | None:
+        """The innermost frame of this thread, while another one runs."""
+        frame: FrameType | None = self._greenlet.gr_frame
+        return frame
+
     def _run(self) -> None:
+        CALLER.set(self)
         try:
             self._body()
         except Killed:

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from functools import cache
 from types import FrameType
 
+from rallypoint.testing.simulation.kernel import CALLER
+
 PERFORM_ACTION = "_perform_action"
 """The method of the agent's driver whose arguments tell the action and the phase."""
 FORMER_FUNCTIONS = {
@@ -46,14 +48,17 @@ FORMER_FUNCTIONS = {
 
 
 def _stack() -> list[FrameType]:
-    """Return the frames above the caller. ``traceback.walk_stack`` would also compute each line number.
+    """Return the frames above the caller, and then those of the thread that waits for this one's operation.
 
     The caller's own frame would form a cycle with this list, and keep the variables of all others alive.
+    ``traceback.walk_stack`` would also compute each line number.
     """
-    frames, frame = [], sys._getframe(1).f_back
-    while frame is not None:
-        frames.append(frame)
-        frame = frame.f_back
+    frames, waiter = [], CALLER.get()
+    for innermost in sys._getframe(1).f_back, None if waiter is None else waiter.frame:
+        frame = innermost
+        while frame is not None:
+            frames.append(frame)
+            frame = frame.f_back
     return frames
 
 

@@ -161,6 +161,10 @@ class Thread:
         self._task.is_daemon, self._task.thread = self.daemon, self
         current_task().allow_preemption()
 
+    @property
+    def ident(self) -> int | None:
+        return None if self._task is None else self._task.ident
+
     def is_alive(self) -> bool:
         return self._task is not None and not self._task.is_done
 

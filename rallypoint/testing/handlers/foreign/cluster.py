@@ -22,12 +22,12 @@ from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.cluster import HandlerCluster
 from rallypoint.testing.handlers.gate import NodeGate
 from rallypoint.testing.handlers.hosts import LOOPBACK_NETWORK
-from rallypoint.testing.handlers.margins import CALL_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.process import HandlerConfig, HandlerProcess, gather_timeout
 from rallypoint.testing.handlers.protocol import HandlerProtocol
 from rallypoint.testing.schedule import Method
 
+CALL_S = 15.0  # A call that waits for no other node ends within this time.
 ARRIVALS_KEY, TOKEN_KEY = "rallypoint_arrivals", "rallypoint_round"
 
 
@@ -158,7 +158,7 @@ class ForeignCluster(HandlerCluster):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.subject = self.protocol.server
+        self.subject, self.patience_s = self.protocol.server, CALL_S
         self.protocol.read_history = lambda: self.history
 
     def _configure(self, node: HandlerNode, endpoint: str, address: str) -> HandlerConfig:

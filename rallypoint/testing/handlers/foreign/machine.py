@@ -19,13 +19,12 @@ from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 from rallypoint.model.errors import UnusableError
 from rallypoint.testing import schedule as steps
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeKind
-from rallypoint.testing.handlers.foreign.cluster import ForeignCluster, Subject
+from rallypoint.testing.handlers.foreign.cluster import CALL_S, ForeignCluster, Subject
 from rallypoint.testing.handlers.foreign.promises import JOIN_TIMEOUTS
 from rallypoint.testing.handlers.foreign.run import ForeignRun
 from rallypoint.testing.handlers.hosts import RealHosts
 from rallypoint.testing.handlers.machine import THEN, RendezvousMachine
 from rallypoint.testing.handlers.machine_base import ROUND, Then, has_effect
-from rallypoint.testing.handlers.margins import CALL_S
 from rallypoint.testing.handlers.session import Session
 from rallypoint.testing.handlers.tried import Choice
 from rallypoint.testing.invariants.definition import Tally

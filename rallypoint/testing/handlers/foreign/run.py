@@ -7,9 +7,8 @@ from collections.abc import Sequence
 from rallypoint.testing import schedule as steps
 from rallypoint.testing.cluster import ClusterError
 from rallypoint.testing.handlers import events as on
-from rallypoint.testing.handlers.foreign.cluster import ForeignCluster
+from rallypoint.testing.handlers.foreign.cluster import CALL_S, ForeignCluster
 from rallypoint.testing.handlers.foreign.promises import PROMISES, TIMEOUT, find_join_timeout, is_disturbed, was_struck
-from rallypoint.testing.handlers.margins import CALL_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.run import HandlerRun
 from rallypoint.testing.schedule import Method, Step
