@@ -1,4 +1,4 @@
-"""Converts stored schedules of three other formats: two for bare handlers, and one for whole jobs."""
+"""Converts stored schedules: three other formats, and the steps with which 0.7.0 has tried time limits."""
 
 from __future__ import annotations
 
@@ -32,6 +32,8 @@ _WAIT_S = {"rallypoint-etcd": 1.8, "rallypoint-etcd3": 2.8, "rallypoint-c10d": 3
 _KINDS = {"ours": NodeKind.HANDLER, "upstream": NodeKind.PYTORCH_HANDLER}
 _KILL_POINTS = dict(zip(("before", "after", "member", "grouped"), KillPoint, strict=True))
 _MAX_GAP = 99
+_TIMED_STEPS = ("meet", "absence", "outage", "standstill")
+_BRIEF_FAULT_S, _LONG_FAULT_S = 1, 30
 _JOB_COMMANDS: Mapping[str, Step] = {
     "run": Race(),
     "reuse": Reuse(),
@@ -54,6 +56,43 @@ def convert_old_schedule(data: dict[str, Any]) -> Schedule | None:
         return _convert_commands(**data) if "steps" in data else _convert_arrivals(**data)
     except TypeError as error:  # Python names the function that lacks or does not know a field.
         raise TypeError(str(error).rpartition("() ")[2]) from None
+
+
+def convert_timed_steps(steps: list[Any]) -> list[Any]:
+    """Replace the steps that tried a time limit by their calls and faults, which then last a fixed time.
+
+    These steps had nodes with timeouts of their own. Such nodes get the job's options.
+    """
+    named = [(name, value) for step in steps for name, value in step.items()]
+    if not any(name in _TIMED_STEPS or (name == "idle" and "outage_s" in value) for name, value in named):
+        return steps
+    converted: list[Any] = []
+    nodes: list[str] = []
+    guests: list[str] = []
+    for name, value in named:
+        if name == "start":
+            nodes.append(value["name"])
+            guests += [value["name"]] * bool(value.get("spec", {}).pop("conf", None))
+        if name == "idle" and (outage_s := value.pop("outage_s", 0)):
+            converted += _lasting(FaultKind.CUT_STORE.value, nodes, [{"wait": {"seconds": outage_s}}])
+        converted += _convert_timed_step(name, value, nodes, guests) if name in _TIMED_STEPS else [{name: value}]
+    return converted
+
+
+def _convert_timed_step(name: str, value: Any, nodes: list[str], guests: list[str]) -> list[Any]:
+    if name == "meet":
+        gap = {"wait": {"seconds": value.get("gap_s", 0)}}
+        return [step for node in guests for step in ({"call": {"node": node, "method": Method.JOIN.value}}, gap)]
+    wait = {"wait": {"seconds": _BRIEF_FAULT_S if value.get("is_brief") else _LONG_FAULT_S}}
+    if name == "standstill":
+        return _lasting(FaultKind.PAUSE.value, nodes, [wait])
+    calls = [{"call": {"node": value["node"], "method": value["call"]}}] if name == "outage" else []
+    return _lasting(value["kind"], [value["node"]], [*calls, wait])
+
+
+def _lasting(kind: str, nodes: list[str], meanwhile: list[Any]) -> list[Any]:
+    faults = [{"kind": kind, "node": node} for node in nodes]
+    return [*({"fault": it} for it in faults), *meanwhile, *({"recover": it} for it in faults)]
 
 
 def _node_commands(node: str) -> Mapping[str, Step]:

@@ -11,7 +11,7 @@ from rallypoint.model.agent.job.rules import Rules
 from rallypoint.parsing import check_choice
 from rallypoint.testing.cluster import Fault, FaultKind, HostKind, JobSpec, KillPoint, NodeKind
 from rallypoint.testing.gates.faults import AGAIN, FAULTS, Symptom, split_faults
-from rallypoint.testing.old_schedules import convert_old_schedule, from_json
+from rallypoint.testing.old_schedules import convert_old_schedule, convert_timed_steps, from_json
 from rallypoint.testing.schedule import (
     FORMAT_VERSION,
     Begin,
@@ -49,7 +49,7 @@ def _read_schedule(data: dict[str, Any]) -> Schedule:
         for meant in get_close_matches(name, _FIELDS - {"version", *data}, n=1, cutoff=0.7):
             raise ValueError(f"{name!r:.40} is unknown: write {meant!r}")
     steps = []
-    for index, step in enumerate(from_json(data["steps"], list, "steps")):
+    for index, step in enumerate(convert_timed_steps(from_json(data["steps"], list[dict[str, Any]], "steps"))):
         path = f"steps[{index}]"
         for name, value in from_json(step, dict, path).items():
             check_choice(name, _STEPS, path)

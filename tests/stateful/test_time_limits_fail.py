@@ -42,7 +42,7 @@ def renew_the_first_lease(renew, leases, *arguments):
 
 
 def never_be_away(remember, client, *arguments):
-    client._read_at = math.inf
+    client._observer = client._observer._replace(read_at=math.inf)
     return remember(client, *arguments)
 
 

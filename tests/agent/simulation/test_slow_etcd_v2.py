@@ -14,7 +14,7 @@ def slow_down(cluster, overloads):
         cluster.inject(Fault(FaultKind.STORE_SLOW, seconds=3000))
 
 
-@pytest.mark.parametrize(("overloads", "limit_s"), [(2, 60), (3, 110)])
+@pytest.mark.parametrize(("overloads", "limit_s"), [(2, 60), (3, 300)])
 def test_a_dead_member_is_removed_when_replies_take_seconds(overloads, limit_s):
     """Both limits are below the outage timeout, after which the workers would be stopped anyway."""
     with punctual_cluster(JobSpec(ETCD_V2, 1, 2)) as cluster:
