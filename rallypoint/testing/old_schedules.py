@@ -82,7 +82,8 @@ def convert_timed_steps(steps: list[Any]) -> list[Any]:
 def _convert_timed_step(name: str, value: Any, nodes: list[str], guests: list[str]) -> list[Any]:
     if name == "meet":
         gap = {"wait": {"seconds": value.get("gap_s", 0)}}
-        return [step for node in guests for step in ({"call": {"node": node, "method": Method.JOIN.value}}, gap)]
+        joins = [{"call": {"node": node, "method": Method.JOIN.value}} for node in guests]
+        return [*(step for join in joins for step in (join, gap)), {"race": {}}]
     wait = {"wait": {"seconds": _BRIEF_FAULT_S if value.get("is_brief") else _LONG_FAULT_S}}
     if name == "standstill":
         return _lasting(FaultKind.PAUSE.value, nodes, [wait])

@@ -404,13 +404,14 @@ def test_a_new_rank_0_that_publishes_the_address_of_the_old_one_is_found(cluster
 @pytest.mark.parametrize("machine", [EtcdMachine, Etcd3Machine, EtcdV2Machine])
 def test_a_wait_stays_pending_across_later_rules(machine):
     state = machine()
-    state.run_begins((2, 2), 0, ROUND, "simulated", heartbeat="default")
+    state.run_begins((2, 2), 0, ROUND, "simulated", heartbeat="default", hours=0.02)
     state.worker_waits_for_a_key("N1", 1800, 0)
     state.etcd_restarts(ROUND)
     assert state.cluster.nodes["N1"].running
     state.teardown()
     history = state.cluster.history
     assert not history.end_of(history.calls("await_key")[0]).error
+    assert history.of(on.RoundWatched)[-1].time > 72
 
 
 @pytest.mark.ci

@@ -24,8 +24,10 @@ SCHEDULES = {
     "cf02cc5/short-job": ("rallypoint-c10d", 3),
     "ee20036/machine": ("rallypoint-etcd3", 4),
     "22373ea/version-2": ("rallypoint-c10d", 2),
+    "5bb3a951/time-limits": ("rallypoint-etcd", 6),
 }
 """The backend of each, and how many nodes it starts."""
+RUN_IN_CI = "ee20036/machine", "22373ea/version-2", "cf02cc5/short-job", "5bb3a951/time-limits"
 
 
 def schedule_file(name):
@@ -57,10 +59,8 @@ def test_a_path_and_a_walk_open():
 @pytest.mark.parametrize(
     "name",
     slow_except(
-        ["ee20036/machine", "22373ea/version-2", "cf02cc5/short-job", "fe4b8a2/path", "1e64590/backend"],
-        "ee20036/machine",
-        "22373ea/version-2",
-        "cf02cc5/short-job",
+        [*RUN_IN_CI, "fe4b8a2/path", "1e64590/backend"],
+        *RUN_IN_CI,
     ),
 )
 def test_a_schedule_runs_and_holds(name):
