@@ -295,6 +295,17 @@ def test_nodes_that_are_alike_need_their_random_ids(monkeypatch):
         play(Etcd3Machine, lambda _: None, hosts="alike")
 
 
+def test_a_departure_must_go_through_the_model_of_the_calls(plant):
+    def example(state):
+        state.run.leave(next(iter(state.cluster.nodes)))
+        state.complete_round()
+
+    play(Etcd3Machine, example)
+    plant("core.rendezvous:Rendezvous", "leave", lambda _, run: run._withdraw())
+    with pytest.raises(Violation, match="the model of the calls has the node as a member"):
+        play(Etcd3Machine, example)
+
+
 def test_the_keys_of_an_earlier_job_must_be_removed(plant):
     plant("store.v2:KeyValue", "remove_older", lambda *_: None)
     play(EtcdV2Machine, lambda _: None)

@@ -90,6 +90,7 @@ class HandlerNode:
 
     request: Any = None  # the model's request that has no reply yet
     identity: str = ""  # that of its latest attempt to join
+    deviation: str = ""  # the first one from the model of its calls
     backend_calls: dict[int, BackendCall] = field(default_factory=dict)  # of PyTorch's handler to our backend
 
     def start_on(self, host: NodeHost) -> None:
@@ -102,6 +103,8 @@ class HandlerNode:
                 self.request = value
             case "identity":
                 self.identity = value
+            case "deviation":
+                self.deviation = self.deviation or f"node {self.name}: {value}"
             case "backend call":
                 self.backend_calls.update([value])
 

@@ -134,6 +134,7 @@ class HandlerRun(JobRun):
                     counts["requests replayed"], counts["expiries replayed"] = size.requests, size.expiries
             except RejectedError as error:
                 deviation = describe_rejection(error, recorded)
+        deviation = deviation or next((it.deviation for it in cluster.nodes.values() if it.deviation), "")
         nodes = [it for it in cluster.nodes.values() if it.kind is cluster.job.kind and it not in self._expired_nodes]
         requests = counts["requests replayed"] + counts["requests replayed alone"]
         cluster.history.record(on.Compared(cluster.now, deviation, requests, any(it.has_joined for it in nodes)))

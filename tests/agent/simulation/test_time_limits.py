@@ -1,5 +1,6 @@
 """How long the calls of stores, clients and handlers take. A wall clock could only check that loosely."""
 
+import itertools
 from contextlib import contextmanager
 from datetime import timedelta
 
@@ -335,6 +336,34 @@ def test_leave_ends_the_wait_of_another_thread_at_once(simulated):
         with script.takes(0):
             handler.leave()
             thread.join()
+
+
+@pytest.mark.parametrize("backend", [ETCD, ETCD3, ETCD_V2])
+def test_leave_waits_for_a_slow_write_that_would_otherwise_register_the_node_afterwards(simulated):
+    @simulated
+    def _(script):
+        observer, network = script.handler(2, 2), script.cluster.network
+        before_send = network.before_send
+        for slow_request in range(8):
+            handler, requests, is_sent = script.handler(2, 2), itertools.count(), script.module("threading").Event()
+
+            def delay(connection, slow_request=slow_request, requests=requests, is_sent=is_sent):
+                before_send(connection)
+                if next(requests) == slow_request:
+                    connection.next_delay += 1
+                    is_sent.set()
+
+            def join(handler=handler):
+                with pytest.raises(RendezvousClosedError):
+                    handler.next_rendezvous()
+
+            network.before_send = delay
+            script.module("threading").Thread(target=join).start()
+            is_sent.wait(10)
+            script.sleep(0.1)
+            handler.leave()
+            script.sleep(2)
+            assert not observer.rendezvous.living_nodes(), slow_request
 
 
 @pytest.mark.parametrize("timeout", [3, timedelta(seconds=3)], ids=["number", "timedelta"])

@@ -6,6 +6,7 @@ import _thread
 import contextlib
 import gc
 import itertools
+import logging
 import os
 import signal
 import sys
@@ -366,6 +367,55 @@ def test_a_signal_handler_can_leave_at_any_line_of_a_call(node: Node, interrupte
                 break
         assert (handler.num_nodes_waiting(), observer.rendezvous.living_nodes()) == (1, set()), line
     assert not observer.is_closed()
+
+
+@only_c10d
+def test_two_signals_at_once_leave_no_join_behind(node: Node, pool: ThreadPoolExecutor) -> None:
+    """The handler of the second one raises in the first function that the first one's exception calls."""
+    handler, main = node(2, 2), threading.get_ident()
+
+    def raise_in_next_function(*_: object) -> None:
+        sys.setprofile(lambda _, event, __: event == "call" and press_ctrl_c())
+        raise KeyboardInterrupt
+
+    def send_signal() -> None:
+        assert wait_until(lambda: "1 of 2 nodes joined" in handler.rendezvous.waiting_for, 30)
+        signal.pthread_kill(main, signal.SIGUSR1)
+
+    earlier = signal.signal(signal.SIGUSR1, raise_in_next_function)
+    sent = pool.submit(send_signal)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            handler.next_rendezvous()
+    finally:
+        sys.setprofile(None)
+        sent.result()
+        signal.signal(signal.SIGUSR1, earlier)
+    assert wait_until(lambda: not handler.rendezvous.living_nodes(), 30)
+
+
+@only_c10d
+def test_a_signal_handler_that_has_interrupted_a_log_line_can_join_and_shut_down(
+    node: Node, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "rallypoint")
+    handler = node(1, 1)
+    with caplog.handler.lock:
+        assert handler.next_rendezvous().rank == 0
+        handler.leave()
+        assert handler.shutdown()
+    assert "rank 0 of 1" in caplog.text
+
+
+@pytest.mark.parametrize("node", ["etcd"], indirect=True)
+def test_a_handler_that_has_left_does_not_disturb_its_successor_on_the_same_rendezvous(node: Node) -> None:
+    old = node(1, 1)
+    old.leave()
+    new = type(old)(old.rendezvous, "127.0.0.1")
+    new.next_rendezvous()
+    assert (old.num_nodes_waiting(), old.shutdown()) == (1, True)
+    assert (new.num_nodes_waiting(), new.is_closed()) == (0, False)
+    new.leave()
 
 
 def test_a_question_that_a_join_overtakes_is_not_answered_about_the_old_round(
