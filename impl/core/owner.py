@@ -26,7 +26,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from rallypoint.impl.core import interruption
 from rallypoint.model.calls import machine
-from rallypoint.model.calls.machine import Abandoned, Adopt, Answer, Call, Called, Finished, Kind, Refuse, Start
+from rallypoint.model.calls.machine import Abandoned, Adopt, Answer, Call, Called, Finished, Kind, Refuse, Start, step
 
 WAKE_INTERVAL_S = 1.0  # A signal that comes just before a wait is handled only when that ends.
 WITHDRAWAL_WAIT_S = 2.5  # After that time, the withdrawal of an abandoned call goes on without its caller.
@@ -56,7 +56,8 @@ class _Pending:
     def __init__(self, owner: Owner, operation: Callable[[Start], Any]) -> None:
         self.owner = owner
         self.caller = threading.get_ident()
-        self.operation: Callable[[Start], Any] | None = partial(contextvars.copy_context().run, operation)
+        context = contextvars.copy_context()
+        self.operation: Callable[[Start], Any] | None = lambda start: context.run(operation, start)
         self.interruption = interruption.Interruption()
         self.mailbox: SimpleQueue[Answer | Refuse | _Question | logging.LogRecord] = SimpleQueue()
         self.is_abandoned = False
@@ -71,15 +72,22 @@ class _Process:
 
     def __init__(self, calls: machine.Calls) -> None:
         self.calls = calls
-        self.inbox: SimpleQueue[machine.Event] = SimpleQueue()
+        self._inbox: SimpleQueue[machine.Event] = SimpleQueue()
         self._lock = threading.Lock()
         self._last_turns: deque[threading.Thread] = deque(maxlen=2)
 
-    def take_events(self) -> None:
+    def post(self, event: machine.Event, start_thread: Callable[[Callable[[], None], tuple[()]], object]) -> None:
+        self._inbox.put(event)
+        try:
+            start_thread(self._take_events, ())
+        except RuntimeError:
+            self._take_events()
+
+    def _take_events(self) -> None:
         effects = []
         with self._lock, suppress(Empty):
             while True:
-                self.calls, more = machine.step(self.calls, self.inbox.get_nowait())
+                self.calls, more = step(self.calls, self._inbox.get_nowait())
                 effects += more
                 for adopt in (_pending(it.call).adopt for it in more if isinstance(it, Adopt)):
                     assert adopt is not None
@@ -98,8 +106,8 @@ class _Process:
         _pending(call).is_abandoned = True
         withdrawal = _Pending(_pending(call).owner, lambda _: withdraw())
         withdrawal.mailbox, withdrawal.is_abandoned = answers, True
-        self.inbox.put(Abandoned(call, Call(Kind.WITHDRAW, withdrawal)))
-        self.take_events()
+        self._inbox.put(Abandoned(call, Call(Kind.WITHDRAW, withdrawal)))
+        self._take_events()
 
     def join_threads(self) -> None:
         """Wait for the threads of a departure that was answered, and of the join that it has interrupted."""
@@ -111,8 +119,8 @@ class _Process:
             self._operate(pending, start)
             if start.call in self.calls.turns and thread.ident == threading.get_ident():
                 self._last_turns.append(thread)
-            self.inbox.put(Finished(start.call, start.epoch, pending.error is None, pending.adopt is not None))
-            self.take_events()
+            self._inbox.put(Finished(start.call, start.epoch, pending.error is None, pending.adopt is not None))
+            self._take_events()
 
         pending.start, thread = start, threading.Thread(target=operate, name="rallypoint-call", daemon=True)
         if not sys.is_finalizing():
@@ -168,11 +176,7 @@ class Owner:
         call, is_delivered = Call(kind, pending), False
         start_thread = _call_here if sys.is_finalizing() else _thread.start_new_thread
         try:
-            process.inbox.put(Called(call))
-            try:
-                start_thread(process.take_events, ())
-            except RuntimeError:
-                process.take_events()
+            process.post(Called(call), start_thread)
             answer = _await_answer(pending, is_overdue)
             if kind in machine.DEPARTURES:
                 process.join_threads()

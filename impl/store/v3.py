@@ -117,9 +117,9 @@ class KeyValue3(KeySpace[Etcd3Http]):
         return [_slot(name, part, answer.revision) for name, part in zip(names, answer.parts, strict=True)]
 
     def write_many(self, calls: Sequence[tuple[bytes, Call]], deadline: Deadline) -> None:
-        """Write the last value of each key, with one transaction for each batch."""
-        values = {self.names(key)[0]: call.argument if call.name == "set" else None for key, call in calls}
-        for batch in _batches(list(values.items())):
+        """Write the keys in their order, with one transaction for each batch."""
+        writes = [(self.names(key)[0], call.argument if call.name == "set" else None) for key, call in calls]
+        for batch in _batches(writes):
             self._write_batch(batch, deadline)
 
     def _write_batch(self, batch: Sequence[_Write], deadline: Deadline) -> None:
@@ -129,7 +129,7 @@ class KeyValue3(KeySpace[Etcd3Http]):
         """
         try:
             with self._requests((batch[0][0],)) as requests:
-                requests.batch = batch
+                requests.batch = list(dict(batch).items())  # etcd refuses a transaction that has a key twice.
                 run_calls([RunningCall(Call("set"), requests, deadline)])
         except TooLargeError:
             if len(batch) == 1:

@@ -297,8 +297,9 @@ def test_nodes_that_are_alike_need_their_random_ids(monkeypatch):
 
 def test_a_departure_must_go_through_the_model_of_the_calls(plant):
     def example(state):
-        state.run.leave(next(iter(state.cluster.nodes)))
-        state.complete_round()
+        node = next(iter(state.cluster.nodes.values()))
+        state.cluster.call(node, "leave")
+        state.cluster.call(node, "is_closed")
 
     play(Etcd3Machine, example)
     plant("core.rendezvous:Rendezvous", "leave", lambda _, run: run._withdraw())
