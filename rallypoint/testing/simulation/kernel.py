@@ -210,6 +210,8 @@ class Task:
         self.joiners = WaitQueue()
         self.local_values: dict[object, object] = {}
         self.thread: object = self
+        self.parent = PROCESSOR.task
+        """The thread that has started this one, if any."""
         self.ident = next(self.world.pids)
         self._turn = 0
         self._calls = self._countdown_at_start = 0
