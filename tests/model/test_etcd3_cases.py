@@ -241,3 +241,10 @@ def test_the_history_notices_a_version_that_must_not_have_become_final(
 def test_a_node_needs_an_address_only_to_make_its_round_final() -> None:
     assert [pc for pc in machine.TABLE if machine.lacks_address(machine.Worker("a", pc))] == ["finalise"]
     assert not machine.lacks_address(machine.addressed(machine.Worker("a", "finalise"), "host:1"))
+
+
+def test_only_a_waiting_node_whose_grant_has_had_no_reply_distrusts_its_renewed_lease() -> None:
+    waiting, lease = machine.Worker("0.0", "wait"), machine.Lease("0.0", 10)
+    assert machine.may_be_revived(waiting, lease, "0.0")
+    assert not machine.may_be_revived(waiting, lease, "")
+    assert not machine.may_be_revived(replace(waiting, pc=machine.MEMBER), lease, "0.0")

@@ -250,3 +250,11 @@ def test_a_pytorch_node_renews_its_lease_once_it_has_one() -> None:
 def test_a_key_that_is_confirmed_already_is_not_listed_again() -> None:
     frozen = docs.Document("frozen", 1, (0, 1, 2), ("a",))
     assert requests._add_confirmations(frozen, ("a", "b")).keep_alives == ("a", "b")
+
+
+def test_a_node_that_leaves_deletes_its_own_key_even_before_its_write_has_a_reply() -> None:
+    rules, node = Rules(1, 2), Worker("0.0", "register", docs.render(docs.publish(1, (1, 2))), version=1)
+    assert machine.key_to_withdraw(rules, node) == machine.keep_alive_key(rules, node)
+    assert machine.key_to_withdraw(rules, replace(node, lease="its lease")) == "its lease"
+    others = Worker(""), Worker("0.0", "create"), Worker("0.0", "read"), Worker("0.0", "timed_out")
+    assert [machine.key_to_withdraw(rules, other) for other in others] == [None] * 4

@@ -19,8 +19,11 @@ COMPARED = ("initial", "moves", "environment", "leased", "remember", "results_of
 OTHER_MACHINES = ("pytorch.py", "variants.py")
 
 NO_RESULTS: Mapping[str, Mapping[str, str]] = {
-    "etcd": {},
-    "etcd3": {"watched_prefix": "It selects the keys for `upkeep`, which the model gives all keys."},
+    "etcd": {"key_to_withdraw": "It only hastens the expiry of a key whose node has gone, which TLA+ allows at once."},
+    "etcd3": {
+        "watched_prefix": "It selects the keys for `upkeep`, which the model gives all keys.",
+        "may_be_revived": "It decides how a node finds out that its lease is lost. TLA+ lets it know at any time.",
+    },
     "dynamic": {
         "heartbeats.py": "It decides when a node is found lost. TLA+ allows that at any time after its last heartbeat.",
         "leader.py": "It decides who reads the heartbeats, and when. TLA+ allows any node to find a silent one lost.",
