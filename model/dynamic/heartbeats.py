@@ -5,7 +5,7 @@ changed, and counts a node as lost once its heartbeat has stood still for the he
 observer has watched counts, because an outage keeps the others from writing, too.
 
 This module has no clock. Times are arguments, in monotonic seconds. ``slack`` is how long one operation of the store
-may take, judged by its latest replies. On a TCPStore, most nodes leave all this to the leader (``leader.py``).
+may take, going by its latest replies. On a TCPStore, most nodes leave all this to the leader (``leader.py``).
 """
 
 from __future__ import annotations

@@ -148,7 +148,7 @@ def last_call_after_a_false_start(backend):
 
 @script(*OURS)
 def last_call_of_a_later_round(backend):
-    """H-REJOIN: Members that join again meet again. In the dynamic protocol, they wait for no node that has left."""
+    """H-REJOIN: Members that join again form a new round. In the dynamic protocol, they await no departed node."""
     with open_job(backend, (2, 4), last_call_timeout=4, join_timeout=12) as job:
         nodes = job.form_round(3)
         for _ in range(2):

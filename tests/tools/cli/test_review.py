@@ -261,14 +261,16 @@ def test_each_source_of_a_clause_exists() -> None:
 
 def test_the_clauses_of_a_piece_of_code_are_found(tmp_path: Path) -> None:
     code, shown = run(
-        "--code", "impl/etcd/rendezvous.py:EtcdRendezvous.leave", "--markdown", str(tmp_path / "matrix.md")
+        "--code", "impl/etcd/rendezvous.py:EtcdRendezvous._withdraw", "--markdown", str(tmp_path / "matrix.md")
     )
     assert code == 0
     assert "H-SHUTDOWN" in shown
     assert "H-RANKS" not in shown
     matrix = (tmp_path / "matrix.md").read_text()
-    line = inspect.getsourcelines(__import__("rallypoint.impl.etcd.rendezvous", fromlist=["x"]).EtcdRendezvous.leave)[1]
-    assert f"impl/etcd/rendezvous.py:EtcdRendezvous.leave  impl/etcd/rendezvous.py:{line}" in matrix
+    line = inspect.getsourcelines(
+        __import__("rallypoint.impl.etcd.rendezvous", fromlist=["x"]).EtcdRendezvous._withdraw
+    )[1]
+    assert f"impl/etcd/rendezvous.py:EtcdRendezvous._withdraw  impl/etcd/rendezvous.py:{line}" in matrix
 
 
 @pytest.mark.parametrize(
