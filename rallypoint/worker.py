@@ -279,7 +279,8 @@ def long_phase() -> Iterator[None]:
 @contextmanager
 def saving() -> Iterator[None]:
     """Keep a node that joins from restarting the workers while this block runs. It is a long phase, too."""
-    yield from _mark("saving")
+    with open(__file__, "rb"):  # If the agent has died, a relaunch sees the save by this descriptor.
+        yield from _mark("saving")
 
 
 def _mark(phase: str) -> Iterator[None]:

@@ -66,17 +66,6 @@ def find_arguments(frames: Iterable[FrameType]) -> argparse.Namespace | None:
     return None
 
 
-def read_launch_call() -> tuple[object, object, Sequence[object]]:
-    """Return the configuration, the entry point and the arguments of the ``launch_agent`` that calls this, if any."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        if (frame.f_globals.get("__name__"), frame.f_code.co_name) == (
-            "torch.distributed.launcher.api",
-            "launch_agent",
-        ):
-            return frame.f_locals.get("config"), frame.f_locals.get("entrypoint"), frame.f_locals.get("args", ())
-    return None, None, ()
-
-
 def read_option(option: str, words: Sequence[str]) -> list[str]:
     """Return every value that the option's variable and these words give it. torchrun uses only the last one."""
     variable = os.environ.get(f"PET_{option.upper().replace('-', '_')}")

@@ -123,29 +123,29 @@ def _explaining_errors(create: Creator, backend: str) -> Creator:
                 for mistake in find_mistakes(args, options, (params.min_nodes, params.max_nodes)):
                     tell(mistake, logging.WARNING)
             check_private_names(options)
-            _await_earlier_workers(params.run_id, options.timeout)
+            _await_earlier_workers(params.run_id, options.timeout, getattr(args, "shutdown_timeout", None))
             return create(params)
 
     return create_or_explain
 
 
-def _await_earlier_workers(run_id: str, timeout_s: float) -> None:
+def _await_earlier_workers(run_id: str, timeout_s: float, stop_s: float | None) -> None:
     """This comes before the handler, because the other nodes could start a round as soon as it hosts a new store."""
     from torch.distributed.elastic.rendezvous import RendezvousTimeoutError
 
-    from rallypoint.impl.agent.launch import describe_launch
-    from rallypoint.impl.agent.launch_line import read_launch_call
-    from rallypoint.impl.agent.workers.fencing import await_orphaned_guards, describe_kill
+    from rallypoint.impl.agent.workers.fencing import await_orphaned_guards, list_orphaned_workers
     from rallypoint.impl.core.options import check_run_id
     from rallypoint.model.agent.job.limits import DEFAULT_LIMITS
 
-    config, entrypoint, args = read_launch_call()
-    program = describe_launch("", entrypoint, args).stable
-    stop_s = getattr(config, "shutdown_timeout", DEFAULT_LIMITS.stop_s)  # Older PyTorch has none.
-    if pids := await_orphaned_guards(check_run_id(run_id), timeout_s, program, stop_s):
+    if pids := list_orphaned_workers(check_run_id(run_id)):
+        from rallypoint.impl.agent.workers.relaunch import stop_orphaned_workers
+
+        stop_orphaned_workers(pids, save_s=timeout_s / 2, stop_s=DEFAULT_LIMITS.stop_s if stop_s is None else stop_s)
+    if guards := await_orphaned_guards(check_run_id(run_id), timeout_s):
+        pids = list_orphaned_workers(check_run_id(run_id)) or guards
         raise RendezvousTimeoutError(
             f"the workers of a dead agent on this machine have not stopped within {timeout_s:g} s (join_timeout): "
-            f"start this node again later, or end them with {describe_kill(pids)}"
+            f"start this node again later, or end them with `kill -KILL {' '.join(map(str, pids))}`"
         )
 
 

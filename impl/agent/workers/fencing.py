@@ -14,21 +14,18 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
 from typing import IO
 
 from rallypoint.impl.agent.workers import guard, procfs
-from rallypoint.impl.agent.workers.relaunch import treat_orphans
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.options import NO_ID, is_drawn_id
 from rallypoint.model.agent.job.fencing import limit_orphaned_stop
-from rallypoint.model.agent.workers.relaunch import select_variables
 
 logger = logging.getLogger(__name__)
 
-ORPHAN_POLL_INTERVAL_S = 0.25
+ORPHAN_POLL_INTERVAL_S = 0.1
 
 _agent_pipes: weakref.WeakSet[IO[bytes] | socket.socket] = weakref.WeakSet()
 """The pipes whose end tells of the agent's death."""
@@ -47,13 +44,11 @@ os.register_at_fork(after_in_child=_close_agent_pipes)
 class Guard:
     """The agent's end of its guard process (``guard.py``), which says ``word`` on ``listener`` if the agent dies."""
 
-    def __init__(
-        self, listener: socket.socket | None = None, word: str = "", run_id: str = NO_ID, program: object = ()
-    ) -> None:
+    def __init__(self, listener: socket.socket | None = None, word: str = "", run_id: str = NO_ID) -> None:
         self.earlier_families: list[guard.ProcessFamily] = []
         """The past rounds that may have left a process, which the agent has to reap."""
         self._listener = listener
-        self._owner = " ".join([str(os.getpid()), *_identify_launch(run_id, program)])
+        self._owner = " ".join([str(os.getpid()), *_identify_launch(run_id)])
         self._deadline = math.inf
         self._word = word
         self._orders: dict[str, bytes] = {}
@@ -144,6 +139,7 @@ class Guard:
                 bufsize=0,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
+                stderr=subprocess.DEVNULL,
                 pass_fds=[*([descriptor] if descriptor >= 0 else []), *list_shared_descriptors()],
                 start_new_session=True,
                 env={**os.environ, guard.OWNER_VARIABLE: self._owner},
@@ -158,16 +154,18 @@ class Guard:
         return process
 
 
-def _identify_launch(run_id: str, program: object) -> list[str]:
-    """Return a digest of this job, one of its line (folder, command, program and devices), and one of its variables.
+def _identify_launch(run_id: str) -> list[str]:
+    """Return a digest of this job, and one of its folder, command line and devices.
 
     A job without an id gets a new one at each start, so only its folder and command line tell it from other jobs.
     """
-    line, variables = [os.path.realpath("/proc/self/cwd"), *sys.argv], select_variables(os.environ)
-    devices = [each for each in variables if each[0].endswith("_VISIBLE_DEVICES")]
+    line = [os.path.realpath("/proc/self/cwd"), *sys.argv]
+    devices = sorted(f"{name}={value}" for name, value in os.environ.items() if name.endswith("_VISIBLE_DEVICES"))
     job = line if run_id == NO_ID or is_drawn_id(run_id) else [run_id]
-    parts = job, (line, sys.orig_argv[1:], program, devices), variables
-    return [hashlib.sha256(ascii(each).encode()).hexdigest() for each in parts]
+    return [
+        hashlib.sha256(" ".join(each).encode(errors="replace")).hexdigest()
+        for each in (job, line + sys.orig_argv[1:] + devices)
+    ]
 
 
 def _read_own_pid(pid: int) -> str:
@@ -177,44 +175,40 @@ def _read_own_pid(pid: int) -> str:
     return str(pid)
 
 
-def _find_orphans(job: str, line: str) -> Iterator[tuple[list[int], str]]:
-    """Yield what each dead agent of this job has left, with the digest of its variables.
+def _list_orphaned_guards(run_id: str) -> list[int]:
+    """Return the guards of this job's dead agents.
 
-    That is its guard while this ends the workers, or else the workers themselves. Unrelated jobs may share an id, so
-    the latter count only if they have this line.
+    Unrelated jobs may share an id, so one that leaves its workers running counts only if it has this launch's line.
     Only a likely guard's environment is read, because that waits for a lock which a hung worker may hold forever.
     """
+    (job, line), found = _identify_launch(run_id), []
     for process in guard.list_processes():
         if process.ignores_stop_signals and process.session == process.pid and process.is_alive:
             agent, *digests = guard.read_variable(process.pid, guard.OWNER_VARIABLE).split(" ")
-            if digests[:1] == [job] and agent != _read_own_pid(process.parent):
-                if not (workers := procfs.list_held_processes(process.pid)):
-                    yield [process.pid], ""
-                elif digests[1] == line:
-                    yield workers, digests[-1]
+            is_orphan = digests[:1] == [job] and agent != _read_own_pid(process.parent)
+            if is_orphan and (digests[1:] == [line] or not procfs.list_held_processes(process.pid)):
+                found.append(process.pid)
+    return found
 
 
-def await_orphaned_guards(run_id: str, timeout_s: float, program: object = (), stop_s: float = math.inf) -> list[int]:
-    """Wait for what this job's dead agents have left on this machine, and return the processes that have not ended.
+def list_orphaned_workers(run_id: str) -> list[int]:
+    """Return the workers on this machine that an earlier launch of this line has left running."""
+    return [pid for each in _list_orphaned_guards(run_id) for pid in procfs.list_held_processes(each)]
 
-    This needs no store, which may have died with such an agent. Nothing is killed before ``stop_s`` has passed.
+
+def await_orphaned_guards(run_id: str, timeout_s: float) -> list[int]:
+    """Wait for the guards on this machine that are ending the workers of this job's dead agents. Return those left.
+
+    This needs no store, which may have died with such an agent.
     """
-    (job, line, own_variables), began_at, has_told = _identify_launch(run_id, program), time.monotonic(), False
-    while True:
-        orphans, waited_s = list(_find_orphans(job, line)), time.monotonic() - began_at
-        if not (pids := [pid for some, _ in orphans for pid in some]) or waited_s >= timeout_s:
-            return pids
-        if not has_told:
-            has_told, awaited = True, f"waiting up to {timeout_s:g} s for the workers of a dead agent on this machine"
-            tell(f"{awaited}; if they do not save, end them with {describe_kill(pids)}", logging.WARNING)
-        for workers, variables in orphans:
-            if variables:
-                treat_orphans(workers, has_same_variables=variables == own_variables, is_late=waited_s >= stop_s)
+    deadline = time.monotonic() + timeout_s
+    if guards := _list_orphaned_guards(run_id):
+        line = f"waiting for the workers of a dead agent on this machine to stop (their guard is process {guards[0]})"
+        tell(line, logging.WARNING)
+    while guards and time.monotonic() < deadline:
         time.sleep(ORPHAN_POLL_INTERVAL_S)
-
-
-def describe_kill(pids: list[int]) -> str:
-    return f"`kill -KILL {' '.join(map(str, pids))}`"
+        guards = _list_orphaned_guards(run_id)
+    return guards
 
 
 class _SignalPipe:

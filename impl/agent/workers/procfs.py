@@ -90,6 +90,16 @@ def read_connections(pids: Collection[int]) -> dict[int, list[Connection]]:
     return {pid: [connections[it] for it in _read_descriptors(pid).values() if it in connections] for pid in pids}
 
 
+def read_stored_bytes(pids: Iterable[int]) -> int:
+    """Return what these processes have written to disks, and not to pipes or sockets."""
+    return sum(int(_read_fields(pid, "io").get(b"write_bytes", 0)) for pid in pids)
+
+
+def is_in_marked_save(pid: int) -> bool:
+    """Return whether the process is inside ``rallypoint.worker.saving()``, which keeps its own module's file open."""
+    return any(path.endswith("/rallypoint/worker.py") for path in _read_descriptors(pid).values())
+
+
 def list_lineage(pid: int) -> list[Process]:
     """Return this process and its ancestors, as far as they are below the caller."""
     lineage = []
@@ -97,6 +107,12 @@ def list_lineage(pid: int) -> list[Process]:
         lineage.append(process)
         pid = process.parent
     return lineage if pid == os.getpid() else lineage[:1]
+
+
+def has_loaded_torch(pid: int) -> bool:
+    with suppress(OSError):
+        return b"/libtorch" in Path(f"/proc/{pid}/maps").read_bytes()
+    return False
 
 
 def list_held_processes(pid: int) -> list[int]:

@@ -1,41 +1,52 @@
-"""Treats a dead agent's workers as ``model/agent/workers/relaunch.py`` decides."""
+"""Stops the workers that have outlived the agent of an earlier launch, because they would train beside this one.
+
+Their hooks have ended with that agent, so only their descriptors and their writing show a save.
+"""
 
 from __future__ import annotations
 
 import logging
-import os
-import resource
-import signal
-from collections.abc import Collection
-from contextlib import suppress
+import time
+from collections.abc import Sequence
+from contextlib import closing
 
 from rallypoint.impl.agent.workers import procfs
-from rallypoint.impl.agent.workers.guard import RLIMIT_LOCKS
+from rallypoint.impl.agent.workers.fencing import Guard
+from rallypoint.impl.agent.workers.guard import read_variable
+from rallypoint.impl.agent.workers.hangs import WorkerWatch
+from rallypoint.impl.agent.workers.processes import WorkerProcesses
+from rallypoint.impl.agent.workers.workers import LocalWorkers
 from rallypoint.impl.core.log import tell
-from rallypoint.model.agent.workers.relaunch import Treatment, choose_treatment
+from rallypoint.model.agent.workers.saves import RATE_INTERVAL_S, OrphanWatch, follow_orphans
+from rallypoint.model.agent.workers.stopping import plan_stop_of_orphans
 
 
-def treat_orphans(pids: Collection[int], *, has_same_variables: bool, is_late: bool) -> None:
-    def choose() -> tuple[Treatment, list[int]]:
-        family = sorted(set().union(*procfs.find_descendants(pids).values()))
-        outputs = [*procfs.read_connections(family).values(), *map(list, map(procfs.list_written_files, family))]
-        facts = {"has_outputs": any(outputs), "has_same_variables": has_same_variables, "is_late": is_late}
-        return choose_treatment(procfs.read_usage(family), **facts), family
-
-    treatment, family = choose()
-    if treatment is Treatment.ASK:
-        for pid in pids:
-            with suppress(OSError):  # Their hooks watch this limit, which no other user can set.
-                resource.prlimit(pid, RLIMIT_LOCKS, (0, resource.prlimit(pid, RLIMIT_LOCKS)[1]))
-    elif treatment is Treatment.KILL:
-        _send(family, signal.SIGSTOP)  # Otherwise a save could begin between the look and the kill.
-        is_proved = choose() == (treatment, family)
-        _send(family, signal.SIGKILL if is_proved else signal.SIGCONT)
-        if is_proved:
-            tell(f"killed the processes {family} of a dead agent, which have done no work", logging.WARNING)
+def stop_orphaned_workers(pids: Sequence[int], *, save_s: float, stop_s: float) -> None:
+    """Wait up to ``save_s`` for the end of a save, and then make an ordinary stop with the timeout ``stop_s``."""
+    tell(f"stopping the processes {list(pids)} of a dead agent of this job, once they do not save", logging.WARNING)
+    with closing(Guard()) as guard:
+        port = read_variable(pids[0], "MASTER_PORT")
+        processes = WorkerProcesses(guard, int(port) if port.isdecimal() else None)
+        with closing(LocalWorkers(processes, 0, WorkerWatch(processes, None, ("", 0), set()))) as workers:
+            processes.take_over(pids)
+            began_at = time.monotonic()
+            watch = OrphanWatch(began_at, _read_output(pids)[0])
+            while processes.running and watch.may_save(now := time.monotonic()) and now < began_at + save_s:
+                time.sleep(RATE_INTERVAL_S)
+                is_saving = workers.is_saving() or any(map(procfs.is_in_marked_save, _list_family(pids)))
+                watch = follow_orphans(watch, *_read_output(pids), time.monotonic(), is_saving=is_saving)
+                processes.wait(0)
+            workers.stop(plan_stop_of_orphans(stop_s), None, tuple)
 
 
-def _send(pids: Collection[int], number: int) -> None:
-    for pid in pids:
-        with suppress(OSError):
-            os.kill(pid, number)
+def _list_family(pids: Sequence[int]) -> set[int]:
+    return set().union(*procfs.find_descendants(pids).values())
+
+
+def _read_output(pids: Sequence[int]) -> tuple[int, int]:
+    """Return the bytes that they and their descendants have stored, and those that they are sending to others."""
+    family = _list_family(pids)
+    connections = [each for some in procfs.read_connections(family).values() for each in some]
+    own_ports = {each.local_port for each in connections}  # Their collectives use these.
+    unsent_bytes = sum(each.unsent_bytes for each in connections if each.remote_port not in own_ports)
+    return procfs.read_stored_bytes(family), unsent_bytes

@@ -12,7 +12,7 @@ time, and their guard gives no proof before they have ended. Even where another 
 waits for them, because they may be writing the checkpoint from which it will resume.
 
 Where no round can follow, the agent dismisses its guard: in a job that has failed, and in one that no other node can
-find. If the agent then dies, its workers run on, and a new launch on their machine waits for their end.
+find. If the agent then dies, its workers run on until the job is launched again on their machine.
 
 A single stale worker can outlive its round for that same time. Its ``MASTER_PORT`` is not used again until then.
 A job that is allowed only one port therefore waits for that time before it restarts.

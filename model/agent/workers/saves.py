@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from rallypoint.model.agent.job.evidence import WAITING
 from rallypoint.model.agent.job.limits import Limits
-from rallypoint.model.agent.workers.status import Sample, WorkerStatus, find_posture
+from rallypoint.model.agent.workers.status import BUSY_BYTES_PER_S, Sample, WorkerStatus, find_posture
 
 OTHER_FILES = re.compile(r"\.(log|out|err|txt|csv|tsv|jsonl|lock|pid|db|sqlite3?)(-\w+|\.\d+)?$")
 LOOK_INTERVAL_S = 5.0  # The files are listed this often while nobody asks, so that their age is known.
@@ -32,6 +32,7 @@ FAST_BYTES_PER_S = 1 << 18  # A file that grows faster counts as a checkpoint, w
 RATE_INTERVAL_S = 1.0  # In a shorter time, a log that flushes its buffer would seem fast.
 NEW_FILE_S = 10.0  # A file that has grown slowly during so much training is a log.
 PAUSE_S = 3.0  # A file that has not changed for this long holds up no stop, and no longer counts as fast.
+ORPHAN_PAUSE_S = 10.0  # The save of a dead agent's worker may pause for this long between two files.
 
 
 class WrittenFile(NamedTuple):
@@ -122,6 +123,28 @@ def follow_save(seen_at: float, statuses: Iterable[WorkerStatus], watch: FileWat
     if is_in_save or find_checkpoints(watch, Limits.abandoned_file_s):
         seen_at = watch.looked_at
     return seen_at, watch.looked_at < seen_at + Limits.save_watch_s
+
+
+class OrphanWatch(NamedTuple):
+    """What a new launch knows of a dead agent's workers."""
+
+    seen_at: float
+    """When they last seemed to save."""
+    stored_bytes: int
+
+    def may_save(self, now: float) -> bool:
+        return now < self.seen_at + ORPHAN_PAUSE_S
+
+
+def follow_orphans(
+    watch: OrphanWatch, stored_bytes: int, unsent_bytes: int, now: float, *, is_saving: bool
+) -> OrphanWatch:
+    """Take in a look, which is due every ``RATE_INTERVAL_S``.
+
+    No hook shows their save, and a file of it may be open for only a moment. So any fast writing or sending counts.
+    """
+    is_fast = max(stored_bytes - watch.stored_bytes, unsent_bytes) > BUSY_BYTES_PER_S * RATE_INTERVAL_S
+    return OrphanWatch(now if is_saving or is_fast else watch.seen_at, stored_bytes)
 
 
 class Writer(NamedTuple):

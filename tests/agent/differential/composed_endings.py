@@ -84,9 +84,6 @@ class EndingJob(Job):
     def relaunch(self):
         time.sleep(self.case.relaunch_after_s)
         self.launch_all("2")
-        if self.case.reason == AGENT_IS_KILLED and self.backend != "c10d":
-            self.says("A2", "of a dead agent")
-            self.touch("finish")
         self.until(lambda: "A2" in self.exit_codes())
 
     def outcome(self):

@@ -21,15 +21,12 @@ from test_processes import is_alive
 from rallypoint.impl.agent.workers import guard
 from rallypoint.impl.agent.workers.fencing import Guard
 from rallypoint.impl.agent.workers.guard import RLIMIT_LOCKS
-from rallypoint.impl.agent.workers.hooks import startup_path
 from rallypoint.impl.agent.workers.processes import WorkerProcesses
 from rallypoint.testing.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
-LOAD_TORCH = "import mmap; file = open('libtorch.so', 'a+b'); file.truncate(1); library = mmap.mmap(file.fileno(), 1)"
-"""This looks like an import of torch from outside, and takes no time."""
 
 
 @pytest.mark.parametrize("event", ["the worker dies", "a node joins"])
@@ -45,7 +42,7 @@ def test_a_fork_runs_an_inherited_handler_only_where_it_would_under_torchrun(eve
         wait_for("fail")
         os._exit(1)
     """
-    job = ScriptJob(C10D, "1:2", "--max-restarts=1").runs(script, "A", conf="last_call_timeout=1")
+    job = ScriptJob(C10D, "1:2", "--max-restarts=1").runs(script, "A")
     forks = job.hears("forked")
     job.start("B") if event == "a node joins" else job.touch("fail")
     job.hears("restarted")
@@ -74,7 +71,7 @@ def test_a_restart_waits_for_an_upload_that_awaits_the_end_of_its_worker_but_not
 
 
 @isolated(120)
-def test_a_node_that_leaves_ends_a_fork_but_no_upload_that_ignores_its_signal_or_that_its_handler_has_started():
+def test_a_node_that_leaves_ends_what_may_train_but_not_an_upload_that_its_handler_has_started():
     script = """
         import subprocess
         if RANK == 0:
@@ -82,20 +79,22 @@ def test_a_node_that_leaves_ends_a_fork_but_no_upload_that_ignores_its_signal_or
         def upload(*_):
             say("uploading", pid=subprocess.Popen(["/bin/sleep", "100"]).pid), os._exit(1)
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        early, fork = subprocess.Popen(["/bin/sleep", "100"]), os.fork()
-        fork or time.sleep(100)
+        trainer = subprocess.Popen(["/bin/sleep", "100"])
         signal.signal(signal.SIGTERM, upload)
-        say("started", fork=fork, upload=early.pid), time.sleep(100)
+        say("started", trainer=trainer.pid), time.sleep(100)
     """
     os.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = "5"
-    job = ScriptJob(C10D, "1:2").runs(script, "A", conf="last_call_timeout=1")
+    job = ScriptJob(C10D, "1:2").runs(script, "A")
     job.hears("hosting")
     job.start("B")
     (worker,) = job.hears("started")
     job.send_signal("B", signal.SIGTERM)
     job.until(lambda: "B" in job.exit_codes())
     (upload,) = job.said("uploading")
-    assert list(map(is_alive, (worker["fork"], worker["upload"], upload["pid"]))) == [False, True, True]
+    survivors = [pid for pid in (worker["trainer"], upload["pid"]) if is_alive(pid)]
+    for pid in survivors:
+        os.kill(pid, signal.SIGKILL)
+    assert survivors == [upload["pid"]]
 
 
 @isolated(120)
@@ -120,8 +119,9 @@ def test_a_stop_waits_for_an_upload_from_memory_through_a_slow_connection():
         assert received.result() == 12 << 20
 
 
+@pytest.mark.parametrize("limit", [resource.RLIM_INFINITY, 1024])
 @isolated(120)
-def test_a_restart_ends_a_detached_trainer_and_leaves_uploads_and_a_submitted_job():
+def test_a_restart_ends_a_detached_trainer_and_leaves_uploads_and_a_submitted_job(limit):
     script = """
         import socket, subprocess
         if ROUND > 1:
@@ -134,7 +134,7 @@ def test_a_restart_ends_a_detached_trainer_and_leaves_uploads_and_a_submitted_jo
         sys.exit(1)
     """
     job = ScriptJob(C10D, "1", "--max-restarts=1").runs(
-        script, "A", prepare=lambda: resource.setrlimit(RLIMIT_LOCKS, (1024, 1024))
+        script, "A", prepare=lambda: resource.setrlimit(RLIMIT_LOCKS, (limit, limit))
     )
     (worker,) = job.hears("started")
     with subprocess.Popen(["sleep", "100"], env=worker["environment"]) as submitted:
@@ -154,11 +154,11 @@ def test_a_restart_ends_a_detached_trainer_and_leaves_uploads_and_a_submitted_jo
 
 @isolated(120)
 def test_a_restart_ends_a_wrappers_trainer_that_has_no_hook_and_leaves_its_python_upload():
-    script = f"""
+    script = """
         if ROUND > 1:
             say("restarted"), wait_for("finish"), sys.exit()
         if sys.argv[1] == "trainer":
-            {LOAD_TORCH}
+            import torch
         say(sys.argv[1])
         sys.argv[1] == "preparation" or wait_for("finish")
     """
@@ -179,34 +179,14 @@ def test_a_restart_ends_a_wrappers_trainer_that_has_no_hook_and_leaves_its_pytho
 
 
 @isolated(120)
-def test_of_a_killed_workers_python_programs_only_one_with_torch_ends_and_a_successful_workers_all_stay():
-    script = f"""
-        import subprocess
-        def start(code):
-            command = [sys.executable, "-S", "-c", code + "; import time; print(flush=True); time.sleep(100)"]
-            (child := subprocess.Popen(command, stdout=subprocess.PIPE)).stdout.readline()
-            return child.pid
-        say("started", children=[start({LOAD_TORCH!r}), start("pass")]), wait_for("finish")
-    """
-    job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A")
-    (first,) = job.hears("started")
-    os.kill(first["pid"], signal.SIGKILL)
-    (second,) = job.hears("started", round=2)
-    job.touch("finish")
-    job.ends(A=0)
-    assert list(map(is_alive, first["children"] + second["children"])) == [False, True, True, True]
-
-
-@isolated(120)
 def test_a_restart_ends_the_server_of_a_worker_that_has_failed_second_as_torchrun_does():
     script = """
-        import subprocess
+        import subprocess, torch.distributed
         if ROUND > 1:
             say("restarted"), wait_for("finish"), sys.exit()
         say("started", child=subprocess.Popen(["/bin/sleep", "100"]).pid)
         if RANK:
             wait_for("exit"), os._exit(1)
-        import torch.distributed
         try:
             raise RuntimeError("[gloo] Connection closed by peer")
         except RuntimeError:
@@ -369,32 +349,6 @@ def test_the_end_of_a_wrapped_worker_leaves_no_process_and_no_shared_memory(end)
             block.unlink(missing_ok=True)
 
 
-@pytest.mark.parametrize("end", ["the agent dies", "the lifetime is over"])
-def test_the_guard_kills_and_logs_what_may_train_and_leaves_a_detached_upload(end, tmp_path):
-    says = "import os, sys, time; os.write(1, f'{sys.argv[1]} {os.getpid()}\\n'.encode()); time.sleep(300)"
-    (tmp_path / "plain.py").write_text(says)
-    (tmp_path / "heavy.py").write_text(f"{LOAD_TORCH}; {says}")
-    lines = [
-        'echo worker $$; "$0" -S plain.py attached &',
-        'setsid "$0" -S plain.py upload &',
-        f'PYTHONPATH={startup_path()} setsid "$0" plain.py script &',
-        """setsid sh -c 'echo wrapper $$; setsid "$0" -S heavy.py trainer; sleep 300' "$0" & wait""",
-    ]
-    command, log = [sys.executable, "-c", AGENT, "sh", "-c", "\n".join(lines), sys.executable], tmp_path / "log"
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with log.open("w") as file, subprocess.Popen(command, cwd=tmp_path, stderr=file, text=True, **pipes) as agent:
-        pids = {name: int(pid) for name, pid in (agent.stdout.readline().split() for _ in range(6))}
-        upload = pids.pop("upload")
-        try:
-            print(f"processes.wait(0); {ENDS[end]}", file=agent.stdin, flush=True)
-            assert wait_until(lambda: all(f"killed process {pid} " in log.read_text() for pid in pids.values()), 60)
-            assert wait_until(lambda: not any(map(is_alive, pids.values())), 60)
-            assert is_alive(upload)
-        finally:
-            for pid in filter(is_alive, (upload, *pids.values())):
-                os.kill(pid, signal.SIGKILL)
-
-
 def test_workers_are_killed_without_a_read_of_their_memory(monkeypatch):
     """Such a read waits for a lock, which a worker that hangs in a device driver may hold forever."""
     opened = set()
@@ -417,11 +371,9 @@ def test_a_killed_worker_leaves_no_shared_tensor():
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True) as worker:
         block = Path("/dev/shm" + worker.stdout.readline().strip())
         try:
-            was_loaded = block.is_file() and guard.has_loaded_torch(worker.pid)
-            round = guard.Round(guard.create_token(), os.getpid())
-            round.workers = [worker.pid]
-            round.doom(b"the test is over")
-            assert was_loaded
+            existed = block.is_file()
+            guard.ProcessFamily(guard.create_token(), os.getpid()).doom([worker.pid])
+            assert existed
             assert wait_until(lambda: not block.exists(), 30)
         finally:
             block.unlink(missing_ok=True)

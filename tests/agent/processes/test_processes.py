@@ -21,8 +21,8 @@ from rallypoint.testing.processes.child import wait_until
 
 pytestmark = pytest.mark.ci
 
-# The daemon has no parent, process group or variable in common with the worker.
-WORKER = "read go; env -i bash -mc 'sleep 60 >/dev/null & echo $!'; exec sleep 60"
+# The daemon has no parent, session or variable in common with the worker.
+WORKER = "read go; env -i setsid sh -c 'sleep 60 >/dev/null & echo $!'; exec sleep 60"
 AGENT = f"""
 import os, signal, subprocess, sys, time
 from rallypoint.impl.agent.workers.fencing import Guard

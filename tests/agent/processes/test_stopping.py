@@ -4,6 +4,8 @@ import logging
 import os
 import re
 import signal
+import socket
+import subprocess
 import sys
 import time
 
@@ -14,6 +16,8 @@ from torch.distributed.elastic.multiprocessing.api import MultiprocessContext
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
+from rallypoint.impl.agent.workers import guard, procfs, relaunch
+from rallypoint.model.agent.workers import saves
 from rallypoint.testing.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import isolated
@@ -124,6 +128,87 @@ def test_only_a_worker_that_nobody_can_replace_outlives_its_agent(is_alone):
     assert bool(job.said("saved")) == is_alone
 
 
+@isolated(120)
+def test_a_relaunch_lets_a_dead_agents_worker_save_and_then_stops_it():
+    script = """
+        if os.path.exists("shard-0"):
+            say("relaunched", is_whole=os.path.exists("shard-2"), is_alone=os.path.exists("stopped")), sys.exit()
+        signal.signal(signal.SIGTERM, lambda *_: (time.sleep(0.5), open("stopped", "w"), os._exit(1)))
+        for number in range(3):
+            open(f"shard-{number}", "wb").write(bytes(1 << 20))
+            number or (say("saving"), wait_for("go"))
+            time.sleep(2)
+        time.sleep(999)
+    """
+    job = ScriptJob(C10D, "1").runs(script, "")
+    job.command = ["sh", "-c", f"{sys.executable} train.py; exit $?"]
+    job.start("A", "--rdzv-id=none")
+    job.hears("saving")
+    kill_agent_and_leave_workers(job, "A")
+    job.start("A2", "--rdzv-id=none")
+    job.says("A2", "of a dead agent")
+    job.touch("go")
+    job.ends(A2=0)
+    assert job.said("relaunched", is_whole=True, is_alone=True)
+
+
+@isolated(120)
+def test_a_relaunch_waits_for_a_marked_save_that_writes_nothing():
+    script = """
+        from rallypoint.worker import saving
+        if os.path.exists("began"):
+            say("relaunched", is_whole=os.path.exists("whole")), sys.exit()
+        with saving():
+            open("began", "w").close(), say("saving"), wait_for("go"), time.sleep(6), open("whole", "w").close()
+    """
+    job = ScriptJob(C10D, "1").runs(script, "")
+    job.start("A", "--rdzv-id=none")
+    job.hears("saving")
+    kill_agent_and_leave_workers(job, "A")
+    job.start("A2", "--rdzv-id=none", prepare=lambda: setattr(saves, "ORPHAN_PAUSE_S", 1.5))
+    job.says("A2", "of a dead agent")
+    job.touch("go")
+    job.ends(A2=0)
+    assert job.said("relaunched", is_whole=True)
+
+
+@isolated(120)
+def test_an_upload_is_a_sign_of_a_save_and_the_workers_own_traffic_is_not():
+    sender = "import socket; s = socket.create_connection(('127.0.0.1', PORT)); s.sendall(bytes(1 << 28))"
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        code = sender.replace("PORT", str(server.getsockname()[1]))
+        with subprocess.Popen([sys.executable, "-c", code]) as worker, server.accept()[0]:
+            assert wait_until(lambda: relaunch._read_output([worker.pid])[1] > 1 << 16, 60)
+            assert relaunch._read_output([os.getpid()])[1] == 0
+            worker.kill()
+
+
+@pytest.mark.parametrize(("role", "devices"), [("second", "0"), ("first", "1")], ids=["line", "devices"])
+@isolated(120)
+def test_another_job_with_the_same_id_leaves_a_dead_agents_worker_alone(role, devices):
+    script = """
+        if os.environ["JOB_NODE"] == "A":
+            say("started"), wait_for("go"), say("saved")
+    """
+    job = ScriptJob(C10D, "1").runs(script, "")
+    job.launch("A", ["--rdzv-id=1", "--role=first"], lambda: os.environ.update(CUDA_VISIBLE_DEVICES="0"))
+    job.hears("started")
+    kill_agent_and_leave_workers(job, "A")
+    job.launch("A2", ["--rdzv-id=1", f"--role={role}"], lambda: os.environ.update(CUDA_VISIBLE_DEVICES=devices))
+    job.ends(A2=0)
+    assert "of a dead agent" not in job.log("A2")
+    job.touch("go")
+    assert wait_until(lambda: job.said("saved"), 60)
+
+
+def kill_agent_and_leave_workers(job, node):
+    def is_guard(pid):
+        return bool(guard.read_variable(pid, guard.OWNER_VARIABLE))
+
+    job.until(lambda: any(map(procfs.list_held_processes, filter(is_guard, job.descendants(node)))))
+    job.kill_agent(node)
+
+
 @needs_option("--signals-to-handle")
 @isolated(120)
 def test_a_program_that_outlives_its_wrapper_finishes_its_checkpoint():
@@ -202,6 +287,26 @@ def test_a_signal_that_logging_swallows_is_not_lost(line):
     job.start("C", prepare=signal_while_logging)
     job.ends(C=1)
     assert "Logging error" in job.log("C")
+
+
+@isolated(120)
+def test_the_python_child_of_a_killed_worker_ends_before_the_next_round_and_that_of_a_successful_one_stays():
+    """The killed worker may have been the wrapper of a trainer."""
+    script = """
+        import subprocess
+        child = subprocess.Popen([sys.executable, "-S", "-c", "import time; time.sleep(100)"])
+        say("started", child=child.pid)
+        wait_for("finish")
+    """
+    job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A")
+    (first,) = job.hears("started")
+    os.kill(first["pid"], signal.SIGKILL)
+    (second,) = job.hears("started", round=2)
+    assert not is_alive(first["child"])
+    job.touch("finish")
+    job.ends(A=0)
+    assert is_alive(second["child"])
+    os.kill(second["child"], signal.SIGKILL)
 
 
 @isolated(120)

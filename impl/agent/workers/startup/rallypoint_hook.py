@@ -8,9 +8,6 @@ A frame or an exception that this thread refers to keeps the tensors of the trai
 between any two lines, so no variable here ever holds one. Instead, a chain of built-in iterators finds them and reduces
 them to plain values within one call, during which no other thread runs.
 
-If the worker outlives its agent, the thread waits for a relaunch, which asks the script to end by setting the worker's
-soft RLIMIT_LOCKS to 0. The script then exits at its next backward pass, as if it had called ``sys.exit`` there.
-
 ``sitecustomize.py`` starts the hook, restores PYTHONPATH, and runs the user's own ``sitecustomize``. That also works
 across ``os.exec``, and through a shell script that keeps PYTHONPATH. ``rallypoint_collectives.py`` says what the hook
 reads from torch, and when it reads nothing.
@@ -44,7 +41,6 @@ HOOK_VARIABLE = "RALLYPOINT_HOOK"
 STACKS_SIGNAL = 57  # It is a real-time signal, which programs rarely use.
 
 FINISH_TIMEOUT_S = 5
-RELAUNCH_INTERVAL_MS = 250
 MAX_ERRORS = 5
 MAX_ERROR_LENGTH = 1000
 C10D_FILE = "/torch/distributed/distributed_c10d.py"
@@ -119,28 +115,13 @@ class Hook:
     def _answer(self, connection: _socket.socket, events: object) -> bool:
         """Answer the question that has arrived, and return whether more can come."""
         try:
-            question = connection.recv(1)
+            if not connection.recv(1):
+                return False
         except OSError:
-            question = b""
-        if question:
-            with self._lock:
-                self._send(self._try_status(False))
-        else:
-            self._await_relaunch(connection)
-        return bool(question)
-
-    def _await_relaunch(self, connection: _socket.socket) -> None:
-        while not ((backward := find_loaded("torch.autograd", "backward")) and _is_asked_to_end()):
-            poll().poll(RELAUNCH_INTERVAL_MS)
-            if self._socket is not connection:
-                return
-
-        def exit_in_place_of_backward(*args: object, **options: object) -> object:
-            if get_ident() == self._thread_id:
-                sys.exit("rallypoint: this worker exits, because its agent has died and its job is launched again")
-            return backward(*args, **options)
-
-        vars(sys.modules["torch.autograd"])["backward"] = exit_in_place_of_backward
+            return False
+        with self._lock:
+            self._send(self._try_status(False))
+        return True
 
     def _tell_of_end(self) -> None:
         """Send the status to the agent as soon as the script has ended.
@@ -272,16 +253,6 @@ def _follow_exec(read_setting: "Callable[[], str]") -> None:
         setattr(os, name, wrapper)
     if execve in os.supports_fd:
         os.supports_fd.add(execve_with_hook)
-
-
-def _is_asked_to_end() -> bool:
-    """This does without the module ``resource``, because an import could find a file of the user."""
-    try:
-        with open("/proc/self/limits", "rb") as file:
-            soft, hard = file.read().partition(b"Max file locks")[2].split()[:2]
-    except (OSError, ValueError):
-        return False
-    return soft == b"0" != hard
 
 
 def _find_for_thread(take_snapshot: "Callable[[], dict[int, Any]]", thread_id: int) -> "Iterator[Any]":
