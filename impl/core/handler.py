@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,17 +20,15 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousParameters,
 )
 
-from rallypoint.impl.core.errors import AbortCheck, NoPlaceError, SupersededError, departure_error, outcome_proved_by
-from rallypoint.impl.core.interruption import interrupted_by
-from rallypoint.impl.core.leases import KEEPER
+from rallypoint.impl.core.departure import Departure
+from rallypoint.impl.core.errors import AbortCheck, NoPlaceError, SupersededError, departure_error
 from rallypoint.impl.core.options import DEFAULTS, Options, list_agent_options
 from rallypoint.impl.core.outage import OutageTolerance, retry_during_outage
-from rallypoint.impl.core.owner import OverdueError, Owner, get_logger
+from rallypoint.impl.core.owner import get_logger
 from rallypoint.impl.core.policy import Consultation, JoinPolicy
-from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, REQUEST_TIMEOUT_S, AnyRendezvous
+from rallypoint.impl.core.rendezvous import AnyRendezvous
 from rallypoint.model.calls.machine import Kind, Start
-from rallypoint.model.core.run import STATUS_AFTER_LEAVE, SUCCEEDED, MembershipStatus, is_left_behind, shutdown_closes
-from rallypoint.model.core.waiting import REFUSAL_S
+from rallypoint.model.core.run import STATUS_AFTER_LEAVE, SUCCEEDED, MembershipStatus
 
 logger = get_logger(__name__)
 
@@ -69,10 +66,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         self._agent_store = agent_store
         self._outage = OutageTolerance(rdzv_impl.timeout, rdzv_impl.where)
         self._logged_reason = ""
-        self._earlier_error = sys.exc_info()[1]
-        if rdzv_impl.owner.state.has_departed:  # An earlier handler has left.
-            rdzv_impl.owner = Owner()
-        self._owner = rdzv_impl.owner
+        self._departure = Departure(rdzv_impl)
 
     @property
     def rendezvous(self) -> _Rendezvous_co:
@@ -81,7 +75,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
     @property
     def has_joined(self) -> bool | None:
         """Whether the last attempt to join has succeeded. It is None before the first one."""
-        return self._owner.state.has_joined
+        return self.rendezvous.owner.state.has_joined
 
     @property
     def use_agent_store(self) -> bool:
@@ -112,7 +106,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
             RendezvousClosedError: The run is closed, or ``leave`` or ``shutdown`` was called before or during this
                 call. If the job has succeeded, this is a ``JobSucceededError``.
         """
-        if self.has_joined is None and not self._has_agent and (ignored := list_agent_options(self.options)):
+        if self.has_joined is None and not self.rendezvous.has_agent and (ignored := list_agent_options(self.options)):
             logger.warning(
                 "run %r: this handler ignores %s, which only rallypoint's agent obeys. "
                 "Use torchrun or RallypointAgent, or leave that out",
@@ -159,7 +153,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
 
         During an outage of the store the answer is 0, so that healthy workers go on.
         """
-        if self._is_replaced:
+        if self._departure.is_replaced:
             return STATUS_AFTER_LEAVE.waiting
         with self._failures_recorded("num_nodes_waiting"):
             return self._outage.ask(self.membership_status, MembershipStatus(0, False, "")).waiting
@@ -168,7 +162,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         """Return whether this member must join again, and log each new reason."""
         status = self._ask_as_agent()
         if status.reason and status.reason != self._logged_reason:
-            level = logging.WARNING if status.stale and not self._has_agent else logging.INFO
+            level = logging.WARNING if status.stale and not self.rendezvous.has_agent else logging.INFO
             logger.log(level, "run %r: %s", self.run_id, status.reason)
             self._record_event("num_nodes_waiting", status.reason)
         self._logged_reason = status.reason
@@ -180,8 +174,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         The members are told to join again. Any thread may call this: a ``next_rendezvous`` that waits, or comes later,
         raises ``RendezvousClosedError``. The host of a TCPStore goes on serving it until ``shutdown`` returns.
         """
-        if not (self._has_agent or self._is_replaced):
-            self.rendezvous.depart(Kind.LEAVE, self._release)
+        self._departure.leave()
 
     def shutdown(self) -> bool:
         """Leave the run, and release this handler's threads and connections. Any thread may call this.
@@ -198,55 +191,7 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
         Returns:
             False if the store has not answered in time. The log says why.
         """
-        if self._has_agent or self._is_replaced:
-            return True
-        run, error = self.rendezvous, None if sys.exc_info()[1] is self._earlier_error else sys.exc_info()[1]
-        is_overdue = None if run.hosts_store else self._is_shutdown_overdue
-        try:
-            run.call(Kind.SHUTDOWN, lambda start: self._shut_down(start, error), is_overdue)
-        except OverdueError:
-            logger.warning("shutdown: run %r: %s refuses connections or does not answer", self.run_id, run.where)
-            return False
-        except RendezvousError as problem:
-            logger.warning("shutdown: %s", problem)
-            return False
-        return True
-
-    def _shut_down(self, start: Start, error: BaseException | None) -> None:
-        run = self.rendezvous
-        try:
-            if error is None or outcome_proved_by(error):
-                self._close_without_agent(start, outcome_proved_by(error))
-            if start.has_left and run.hosts_store:
-                logger.warning("run %r: this node hosts the store, and stays until no other needs it", self.run_id)
-                run.host_until_unused()
-        finally:
-            with interrupted_by(None):
-                self._release(is_final=True)
-
-    def _is_shutdown_overdue(self, seconds: float) -> bool:
-        """Closing takes up to three steps: to look for the others, to mark a success, and to write."""
-        run = self.rendezvous
-        if seconds < REFUSAL_S:
-            return False
-        return seconds > 3 * (run.closing_timeout + run.slack) + REQUEST_TIMEOUT_S or run.is_store_refusing()
-
-    def _release(self, *, is_final: bool = False) -> None:
-        run = self.rendezvous
-        run.leave()
-        KEEPER.wait_for_end(LEAVE_TIMEOUT_S)
-        if is_final:
-            run.close()
-        run.disconnect()
-
-    @property
-    def _has_agent(self) -> bool:
-        return self.rendezvous.has_agent
-
-    @property
-    def _is_replaced(self) -> bool:
-        """Whether this handler has left, and a new one uses its rendezvous."""
-        return self._owner is not self.rendezvous.owner
+        return self._departure.shut_down(self.end_job)
 
     def _mark_success(self) -> None:
         """Create the key of PyTorch's exit barrier, as a sign that the job has succeeded.
@@ -264,31 +209,9 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
 
         retry_during_outage(mark, run.closing_timeout, run.where)
 
-    def _close_without_agent(self, start: Start, outcome: str) -> None:
-        run, is_new = self.rendezvous, start.is_new
-        is_member = start.is_member and run.is_member  # At the interpreter's exit, a finalizer has withdrawn it.
-        closes = shutdown_closes(
-            is_member=is_member, is_new=is_new, goes_on_without_it=lambda: not outcome and self._is_left_behind()
-        )
-        if closes and not is_member:
-            self.set_closed()
-        elif is_member and not (closes and self.end_job(outcome)):
-            logger.warning("run %r: it goes on without this node, and stays open", self.run_id)
-            run.host_until_unused()
-
-    def _is_left_behind(self) -> bool:
-        """Return whether the job goes on without this node. If the store does not tell, this raises."""
-        run = self.rendezvous
-
-        def ask() -> bool:
-            others = run.living_nodes() - {run.node_id}
-            return is_left_behind(others, run.bounds[0], lambda: run.is_round_over() and run.should_abort_wait())
-
-        return retry_during_outage(ask, run.closing_timeout, run.where)
-
     def _join(self, timeout: float | None, **worker_store: Any) -> RendezvousInfo:
         """No line may run after a success, because Ctrl-C there would leave a member whose rank nobody has."""
-        if self._is_replaced:
+        if self._departure.is_replaced:
             raise departure_error(self.run_id)
         try:
             return self.rendezvous.join(lambda: self._become_member(timeout, worker_store))
@@ -312,18 +235,19 @@ class Handler(RendezvousHandler, Generic[_Rendezvous_co]):
                 version, rank, world_size = self.rendezvous.join_by_deadline()
         self._outage.note_answer()
         self._logged_reason = ""
-        self._round_store = None if self._has_agent else store
+        self._round_store = None if self.rendezvous.has_agent else store
         address = f"{bootstrap.master_addr}:{bootstrap.master_port}"
         if (trace := self.rendezvous.trace) is not None:
             trace.record_joined(version, rank, world_size, address)
         joined = f"joined as rank {rank} of {world_size} in version {version} after {time.monotonic() - started:.2f} s"
         self._record_event("next_rendezvous", joined, rank=rank, master=address)
-        store.should_abort = AbortCheck(self._must_abort_wait if self._has_agent else self.rendezvous.should_abort_wait)
+        store.should_abort = AbortCheck(self._must_abort_wait)
         return RendezvousInfo(store, rank, world_size, bootstrap)
 
     def _must_abort_wait(self) -> bool:
-        assert self.rendezvous.consultation.agent is not None
-        return self.rendezvous.consultation.agent.must_abort_wait(is_stale=self._ask_as_agent().stale)
+        if (agent := self.rendezvous.consultation.agent) is None:
+            return self.rendezvous.should_abort_wait()
+        return agent.must_abort_wait(is_stale=self._ask_as_agent().stale)
 
     def _ask_as_agent(self) -> MembershipStatus:
         """Return the membership status, and feed the watchdog: an agent that asks about its round is not blocked."""

@@ -1,11 +1,8 @@
 """Holds the state of a handler's calls, and performs what ``model/calls/machine.py`` decides.
 
 A caller only posts an event and waits for its answer, both through a ``SimpleQueue``. It holds no lock meanwhile, so
-Ctrl-C or a signal handler may come at any line. Other threads, in which Python runs no signal handler, step the machine
-and run the operations. They end with their work, so a handler has no thread of its own between two calls.
-
-``Thread.start`` takes locks that a signal handler could find held, so a caller starts only a bare thread. Where no
-thread can run any more, as at the interpreter's exit, the caller does all the work itself.
+Ctrl-C or a signal handler may come at any line. The threads of ``threads.py`` step the machine and run the operations.
+A member keeps one of them for its polls, and a node that has left has none.
 """
 
 from __future__ import annotations
@@ -25,11 +22,13 @@ from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple, TypeVar
 
 from rallypoint.impl.core import interruption
+from rallypoint.impl.core.threads import CallThreads
 from rallypoint.model.calls import machine
 from rallypoint.model.calls.machine import Abandoned, Adopt, Answer, Call, Called, Finished, Kind, Refuse, Start, step
 
 WAKE_INTERVAL_S = 1.0  # A signal that comes just before a wait is handled only when that ends.
-WITHDRAWAL_WAIT_S = 2.5  # After that time, the withdrawal of an abandoned call goes on without its caller.
+THREAD_END_S = 0.5
+WITHDRAWAL_WAIT_S = 2.0  # After that time, the withdrawal of an abandoned call goes on without its caller.
 
 _T = TypeVar("_T")
 _of_thread = threading.local()
@@ -74,14 +73,30 @@ class _Process:
         self.calls = calls
         self._inbox: SimpleQueue[machine.Event] = SimpleQueue()
         self._lock = threading.Lock()
-        self._last_turns: deque[threading.Thread] = deque(maxlen=2)
+        self._due: deque[Start] = deque()
+        self.threads = CallThreads(self._work, lambda: self.calls.admitted is not None)
 
-    def post(self, event: machine.Event, start_thread: Callable[[Callable[[], None], tuple[()]], object]) -> None:
+    def post(self, event: machine.Event) -> None:
         self._inbox.put(event)
-        try:
-            start_thread(self._take_events, ())
-        except RuntimeError:
+        self.threads.summon()
+
+    def abandon(self, call: Call, withdraw: Callable[[], None], answers: SimpleQueue[Any]) -> None:
+        _pending(call).is_abandoned = True
+        withdrawal = _Pending(_pending(call).owner, lambda _: withdraw())
+        withdrawal.mailbox, withdrawal.is_abandoned = answers, True
+        self.post(Abandoned(call, Call(Kind.WITHDRAW, withdrawal)))
+
+    def _work(self) -> None:
+        """Step the machine, and run the operations that are due. No operation waits for the end of another."""
+        while True:
             self._take_events()
+            try:
+                start = self._due.popleft()
+            except IndexError:
+                return
+            if self._due:
+                self.threads.summon()
+            self._inbox.put(_operate(start))
 
     def _take_events(self) -> None:
         effects = []
@@ -95,48 +110,13 @@ class _Process:
         for effect in effects:
             pending = _pending(effect.call)
             if isinstance(effect, Start):
-                self._start(pending, effect)
+                pending.start = effect
+                self._due.append(effect)
             elif isinstance(effect, machine.Interrupt):
                 pending.interruption.set(is_urgent=pending.is_abandoned)
             elif not isinstance(effect, Adopt):
                 pending.operation = pending.adopt = pending.start = None  # A dropped handler must be freed at once.
                 pending.mailbox.put(effect)
-
-    def abandon(self, call: Call, withdraw: Callable[[], None], answers: SimpleQueue[Any]) -> None:
-        _pending(call).is_abandoned = True
-        withdrawal = _Pending(_pending(call).owner, lambda _: withdraw())
-        withdrawal.mailbox, withdrawal.is_abandoned = answers, True
-        self._inbox.put(Abandoned(call, Call(Kind.WITHDRAW, withdrawal)))
-        self._take_events()
-
-    def join_threads(self) -> None:
-        """Wait for the threads of a departure that was answered, and of the join that it has interrupted."""
-        for thread in tuple(self._last_turns):
-            thread.join(WAKE_INTERVAL_S)
-
-    def _start(self, pending: _Pending, start: Start) -> None:
-        def operate() -> None:
-            self._operate(pending, start)
-            if start.call in self.calls.turns and thread.ident == threading.get_ident():
-                self._last_turns.append(thread)
-            self._inbox.put(Finished(start.call, start.epoch, pending.error is None, pending.adopt is not None))
-            self._take_events()
-
-        pending.start, thread = start, threading.Thread(target=operate, name="rallypoint-call", daemon=True)
-        if not sys.is_finalizing():
-            with suppress(RuntimeError):
-                thread.start()
-                return
-        operate()
-
-    def _operate(self, pending: _Pending, start: Start) -> None:
-        assert pending.operation is not None
-        pending.error = pending.adopt = None
-        try:
-            with interruption.interrupted_by(pending.interruption):
-                pending.result = _as_part_of(pending, partial(pending.operation, start))
-        except BaseException as error:
-            pending.error = error
 
 
 class Owner:
@@ -173,30 +153,30 @@ class Owner:
             return operation(outer.start)
         process, pending = self._process, _Pending(self, operation)
         withdrawn: SimpleQueue[Any] = SimpleQueue()
-        call, is_delivered = Call(kind, pending), False
-        start_thread = _call_here if sys.is_finalizing() else _thread.start_new_thread
+        call, needs_no_withdrawal = Call(kind, pending), sys.is_finalizing()
         try:
-            process.post(Called(call), start_thread)
+            process.post(Called(call))
             answer = _await_answer(pending, is_overdue)
             if kind in machine.DEPARTURES:
-                process.join_threads()
+                process.threads.join(THREAD_END_S)
             if isinstance(answer, Refuse):
                 pending.error = DepartedError()
             if pending.error is not None:
-                is_delivered = True
+                needs_no_withdrawal = True
                 raise pending.error
             result: _T = vars(pending).pop("result")
             return result
         except BaseException:
-            if not is_delivered:
+            if not needs_no_withdrawal:
                 _of_thread.pending = outer
                 try:  # No function of Python may come before this call, because a second signal would raise in it.
-                    start_thread(process.abandon, (call, withdraw, withdrawn))
+                    _thread.start_new_thread(process.abandon, (call, withdraw, withdrawn))
                 except RuntimeError:
                     process.abandon(call, withdraw, withdrawn)
                 with suppress(Empty):
                     withdrawn.get(timeout=WITHDRAWAL_WAIT_S)
-                    process.join_threads()
+                    if process.calls.admitted is None:
+                        process.threads.join(THREAD_END_S)
             pending.error = None  # Its traceback has this frame.
             raise
 
@@ -232,6 +212,18 @@ def ask_caller(ask: Callable[[], _T]) -> _T:
 def note_closed_run(adopt: Callable[[], None]) -> None:
     """Say that the running operation has seen the run closed. The machine decides whether ``adopt`` is called."""
     _of_thread.pending.adopt = adopt
+
+
+def _operate(start: Start) -> Finished:
+    pending = _pending(start.call)
+    assert pending.operation is not None
+    pending.error = pending.adopt = None
+    try:
+        with interruption.interrupted_by(pending.interruption):
+            pending.result = _as_part_of(pending, partial(pending.operation, start))
+    except BaseException as error:
+        pending.error = error
+    return Finished(start.call, start.epoch, pending.error is None, pending.adopt is not None)
 
 
 def _is_logged_here(record: logging.LogRecord) -> bool:
@@ -270,7 +262,3 @@ def _as_part_of(pending: _Pending, work: Callable[[], _T]) -> _T:
 def _pending(call: Call) -> _Pending:
     assert isinstance(call.id, _Pending)
     return call.id
-
-
-def _call_here(function: Callable[..., object], arguments: tuple[Any, ...]) -> None:
-    function(*arguments)

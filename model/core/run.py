@@ -40,6 +40,29 @@ def status_without_round(waiting: int) -> MembershipStatus:
     return MembershipStatus(waiting, stale=False, reason="")
 
 
+class NodeFacts(NamedTuple):
+    """What a node knows about its store and its wait without a request."""
+
+    had_outage: bool
+    """Whether it has had trouble with the store within one heartbeat timeout."""
+    is_cut_off: bool
+    """Whether the store has not answered the last request of its join."""
+    waits_behind_round: bool
+    """Whether it waits behind a complete round, in a store that answers."""
+    standby_until: float
+    """When it last stopped waiting as a standby, on the monotonic clock, or 0."""
+    store_outlives_job: bool = True
+    """Whether the store is a server of its own. A TCPStore ends with the node that hosts it."""
+    lists_every_node: bool = False
+    """Whether the protocol names each living node at all times."""
+    has_outlived_store: bool = False
+    """Whether the store has lost the round behind which it was waiting as a standby."""
+    is_stranger: bool = False
+    """Whether it has seen an earlier store at this address, and has never registered in the present one."""
+    former_members: frozenset[str] = frozenset()
+    """The nodes of its last round, if the store has lost that."""
+
+
 def may_close_store(joined_in: int, found: int, *, hosts_store: bool) -> bool:
     """An agent that was held up may find the store of the next job, which must not get this job's outcome.
 

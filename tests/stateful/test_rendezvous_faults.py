@@ -82,7 +82,7 @@ def dropping_a_failure(perform, client, request, deadline):
 
 
 ONE_ENDPOINT = "transport.etcd_endpoints:Endpoints", "_next_endpoint", lambda right, endpoints, failed, *_, **__: failed
-NEVER_LEFT_BEHIND = "core.handler:Handler", "_is_left_behind", lambda *_: False
+NEVER_LEFT_BEHIND = "core.departure:Departure", "_is_left_behind", lambda *_: False
 NO_SECRETS = SimpleNamespace(token_hex=lambda size: "00" * size)
 
 

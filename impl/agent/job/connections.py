@@ -116,11 +116,11 @@ class Connections:
     def _advise(self, action: JoinAction) -> str:
         """Return the advice that this node would give at its timeout. A standby does not time out."""
         rendezvous, is_brief = self._rendezvous, isinstance(action, JoinBriefly)
-        if rendezvous.waits_behind_round:
+        if rendezvous.facts.waits_behind_round:
             return ""
         if not self._has_had_round:
             return rendezvous.advice
-        advice = messages.advise_waiting_member(is_cut_off=rendezvous.is_cut_off, needs_all_survivors=is_brief)
+        advice = messages.advise_waiting_member(is_cut_off=rendezvous.facts.is_cut_off, needs_all_survivors=is_brief)
         return "; ".join(filter(None, [advice, rendezvous.advice]))
 
     def _join_briefly(self, action: JoinBriefly) -> Event:

@@ -277,20 +277,20 @@ class Driver:
             self._agent.interrupt()
 
     def _read_link(self) -> Link:
-        rendezvous = self._rendezvous
+        rendezvous, facts = self._rendezvous, self._rendezvous.facts
         return Link(
             rendezvous.node_id,
             rendezvous.is_member,
             rendezvous.hosts_store,
             self._handler.has_joined,
             rendezvous.slack,
-            rendezvous.had_outage_recently(),
-            rendezvous.has_outlived_store,
-            rendezvous.standby_until,
+            facts.had_outage,
+            facts.has_outlived_store,
+            facts.standby_until,
             self.connections.standby.witness,
-            rendezvous.is_stranger,
-            rendezvous.lists_every_node,
-            rendezvous.former_members,
+            facts.is_stranger,
+            facts.lists_every_node,
+            facts.former_members,
             self.history.tally,
         )
 
@@ -318,7 +318,7 @@ class Driver:
             node_rank=options.node_rank,
             run_id=handler.run_id,
             store_name=rendezvous.where,
-            store_outlives_job=rendezvous.store_outlives_job,
+            store_outlives_job=rendezvous.facts.store_outlives_job,
             serves_worker_store=handler.use_agent_store,
             monitor_interval_s=spec.monitor_interval,
             pid=os.getpid(),

@@ -60,7 +60,7 @@ class StandbyWatch:
     def describe_wait(self) -> str:
         """Say what the joining node waits for. A node for which the running round has room is no standby."""
         size, rules = len(self.witness.members), self._rules
-        if self._rendezvous.waits_behind_round and size + rules.node_unit > rules.max_nodes:
+        if self._rendezvous.facts.waits_behind_round and size + rules.node_unit > rules.max_nodes:
             return f"waiting as a standby, because the running round is full with {count_nodes(size)}"
         return self._rendezvous.waiting_for
 
