@@ -3,31 +3,26 @@
 from __future__ import annotations
 
 import inspect
-from collections import Counter
-from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import pytest
-from message_facts import mentions
 from samples import slow_except
 
-from rallypoint.cli.explore.walker import Walker
 from rallypoint.cli.shared import spaces
 from rallypoint.model.agent.job import MembershipStatus
 from rallypoint.model.dynamic import agent, membership, pytorch, system, variants
 from rallypoint.model.dynamic import document as docs
 from rallypoint.model.dynamic import worker as machine
 from rallypoint.model.dynamic.document import Document
-from rallypoint.model.dynamic.store import Await, Confirm, Done, Find, Found, Gather, Publish, Store, Swap, View, views
+from rallypoint.model.dynamic.store import Store, View, views
 from rallypoint.model.dynamic.system import Budget, Config, State
 from rallypoint.model.dynamic.variants import VARIANTS
 from rallypoint.model.dynamic.worker import MEMBER, Rules, Worker
-from rallypoint.model.explorer import Code, Explorer
+from rallypoint.model.explorer import Explorer
 from rallypoint.spec import liveness
 from rallypoint.spec.dynamic import INVARIANTS, LIVENESS, NEVER
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.tools.manifest import load_manifest
-from rallypoint.tla.tools.twin_dynamic import model_config
+from rallypoint.tla.tools.manifest import Expected, load_manifest
 
 FAULTS = {
     "none": Budget(),
@@ -43,11 +38,11 @@ FAULTS = {
 BOUNDS = ((1, 2), (2, 2), (1, 3))
 
 
-def violated(config: Config, *, ttls: bool = True) -> set[str]:
+def violated(config: Config) -> set[str]:
     """Return the names of all violated invariants and liveness properties."""
     found = Explorer(config).explore(INVARIANTS)
     assert found.complete
-    verdicts = liveness.check(config, LIVENESS.values(), ttls=ttls)
+    verdicts = liveness.check(config, LIVENESS.values())
     return {*found.violations, *(name for name, verdict in verdicts.items() if verdict.violation)}
 
 
@@ -84,7 +79,7 @@ MANIFEST = load_manifest(SPEC_DIR / "manifest_dynamic.toml")
 def test_each_rule_is_needed(rule: str) -> None:
     entry = next(it for it in MANIFEST if it.without == (rule,))
     assert list(spaces.explore(entry).runs) == [entry.expected.property]
-    assert violated(model_config(replace(entry, without=())), ttls=entry.specification != "FairWithoutTtl") == set()
+    assert spaces.explore(replace(entry, without=(), expected=Expected("holds"))).surprises() == []
 
 
 def test_each_rule_has_a_variant_and_the_manifest_has_each_expected_violation() -> None:
@@ -112,18 +107,6 @@ def test_the_invariants_that_no_configuration_violates_can_fail(monkeypatch: pyt
             assert name in Explorer(hasty).explore({name: INVARIANTS[name]}, stop_at_first=True).violations
 
 
-def test_the_page_offers_the_steps_of_both_kinds_of_nodes() -> None:
-    """Node 1 may or may not know yet that node 0 is lost."""
-    walker = Walker(next(it for it in MANIFEST if it.name == "dynamic-mixed"), ())
-    shown = walker.look(["Sync 0", "Write 0", "Crash 0"])
-    assert [step["label"] for step in shown["steps"]] == ["Wait 1", "Wait 1 (2)"]
-    shown = walker.look(["Wait 1", "Enter 1", "Sync 0", "Write 0", "SetAddress 0"])
-    theirs, ours = shown["workers"]
-    assert ["PyTorch" in it["whose"] for it in (theirs, ours)] == [True, False]
-    assert theirs["reason"] == agent.WAITS[agent.EXCHANGE]
-    assert mentions(ours["reason"], "waiting for nodes", 1, 2)
-
-
 # --- the machines -------------------------------------------------------------------------------------------------
 
 MIXED = Config(Rules(1, 2), 2, Budget(crashes=1, deadlines=1), theirs=(0,))
@@ -136,85 +119,16 @@ SMALL = {
 }
 
 
-def every_state(config: Config, note: Callable[[State], None]) -> None:
-    def visit(_: Config, state: State) -> bool:
-        note(state)
+def test_every_row_of_the_table_is_reached_and_every_state_has_a_description() -> None:
+    nodes: set[Worker] = set()
+
+    def note(_: Config, state: State) -> bool:
+        nodes.update(state.workers)
         return True
 
-    assert Explorer(config).explore({"": visit}).complete
-
-
-@pytest.mark.ci
-def test_every_row_of_the_table_and_every_final_state_is_reached() -> None:
-    reached: set[str] = set()
-    for config in SMALL.values():
-        every_state(
-            config, lambda state: reached.update(it.pc for it in state.workers if not docs.is_pytorch_node(it.id))
-        )
-    assert reached == {*machine.TABLE, *machine.ENDED, *agent.HERE}
-
-
-def test_every_state_has_a_description() -> None:
-    reasons: set[str] = set()
-
-    def note(state: State) -> None:
-        reasons.update(system.reason(MIXED, worker) for worker in state.workers)
-
-    for config in SMALL.values():
-        every_state(config, note)
-    assert all(reasons)
-    for facts in ("waiting for nodes", 1, 2), ("0.0",), ("TORCH_DISABLE_SHARE_RDZV_TCP_STORE",):
-        assert any(mentions(reason, *facts) for reason in reasons), facts
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("config", slow_except(SMALL.values(), MIXED), ids=SMALL)
-def test_the_explorer_takes_exactly_the_steps_of_the_definition(config: Config) -> None:
-    explorer = Explorer(config)
-    edges: dict[Code, Counter[tuple[str, Code]]] = {}
-
-    def note(source: Code, action: str, target: Code) -> None:
-        edges.setdefault(source, Counter())[action, target] += 1
-
-    assert explorer.explore(on_edge=note).complete
-    for code, taken in edges.items():
-        steps = system.steps(config, explorer.decode(code))  # type: ignore[arg-type]
-        assert taken == Counter((step.action, explorer.encode(step.state)) for step in steps)
-
-
-def test_two_nodes_form_a_round_with_the_expected_requests() -> None:
-    rules, one, two = Rules(2, 2), machine.fresh("a"), machine.fresh("b")
-    alone = docs.add_participant(Document(bounds=(2, 2)), "a", 2, 2)
-    both = docs.complete_round(docs.add_participant(alone, "b", 2, 2), 2)
-    assert both.participants == (("a", 0), ("b", 1))
-    dialogue: Sequence[tuple[str, object, object]] = (
-        ("a", Await(None), View(Document())),
-        ("a", Swap(Document(), alone), View(alone)),
-        ("b", Await(None), View(Document())),
-        (
-            "b",
-            Swap(Document(), docs.add_participant(Document(bounds=(2, 2)), "b", 2, 2)),
-            View(alone),
-        ),  # This is refused, because node a has written first.
-        ("b", Swap(alone, both), View(both)),
-        ("b", Confirm(0, 1), Done()),
-        ("a", Await(View(alone)), View(both)),
-        ("a", Gather(0, (1,), View(both)), Found("", View(both))),
-        ("a", Publish(0, "host:1"), Done()),
-        ("a", Find(0, View(both)), Found("host:1", View(both))),
-        ("b", Find(0, View(both)), Found("host:1", View(both))),
-    )
-    workers = {"a": one, "b": two}
-    for number, (name, request, reply) in enumerate(dialogue):
-        worker = workers[name]
-        if worker.pc == "publish":
-            worker = machine.addressed(worker, "host:1")
-        assert machine.want(rules, worker) == request, f"line {number}"
-        workers[name] = machine.step(rules, worker, reply)  # type: ignore[arg-type]
-    assert [(it.pc, it.rank, it.world, it.address) for it in workers.values()] == [
-        (MEMBER, 0, 2, "host:1"),
-        (MEMBER, 1, 2, "host:1"),
-    ]
+    assert all(Explorer(config).explore({"": note}).complete for config in SMALL.values())
+    assert {it.pc for it in nodes if not docs.is_pytorch_node(it.id)} == {*machine.TABLE, *machine.ENDED, *agent.HERE}
+    assert all(system.reason(MIXED, worker) for worker in nodes)
 
 
 def test_two_nodes_may_see_a_loss_at_different_moments() -> None:

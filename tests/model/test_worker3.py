@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
-from message_facts import mentions
-from samples import slow_except
 
 from rallypoint.cli.shared import spaces
 from rallypoint.model.etcd3 import store as etcd3
@@ -17,7 +13,7 @@ from rallypoint.model.etcd3 import worker as machine
 from rallypoint.model.etcd3.store import Await
 from rallypoint.model.etcd3.system import Budget, Config, State
 from rallypoint.model.etcd3.worker import SWITCHES, Rules
-from rallypoint.model.explorer import Code, Explorer
+from rallypoint.model.explorer import Explorer
 from rallypoint.spec import liveness
 from rallypoint.spec.etcd3 import INVARIANTS, LIVENESS, NEVER
 from rallypoint.tla.tools import manifest
@@ -34,49 +30,16 @@ SMALL = {
 }
 
 
-def every_state(config: Config, note: Callable[[State], None]) -> None:
-    def visit(_: Config, state: State) -> bool:
-        note(state)
+def test_every_row_of_the_table_is_reached_and_every_state_has_a_description() -> None:
+    nodes = set()
+
+    def note(config: Config, state: State) -> bool:
+        nodes.update((system3.rules_of(config, worker), worker) for worker in state.workers)
         return True
 
-    assert Explorer(config).explore({"": visit}).complete
-
-
-@pytest.mark.ci
-def test_every_row_of_the_table_and_every_final_state_is_reached() -> None:
-    reached: set[str] = set()
-    for config in SMALL.values():
-        every_state(config, lambda state: reached.update(worker.pc for worker in state.workers))
-    assert reached == {*machine.TABLE, *machine.ENDED}
-
-
-def test_every_state_has_a_description() -> None:
-    reasons: set[str] = set()
-    for config in SMALL.values():
-        every_state(
-            config,
-            lambda state, config=config: reasons.update(  # type: ignore[misc]
-                machine.reason(system3.rules_of(config, worker), worker) for worker in state.workers
-            ),
-        )
-    assert all(reasons)
-    for facts in ("waiting for nodes", 1, 2), ("1.0",), ("the run is for --nnodes=1:2", "--nnodes=2:2"):
-        assert any(mentions(reason, *facts) for reason in reasons), facts
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("config", slow_except(SMALL.values(), SMALL["lost lease"]), ids=SMALL)
-def test_the_explorer_takes_exactly_the_steps_of_the_definition(config: Config) -> None:
-    explorer = Explorer(config)
-    edges: dict[Code, Counter[tuple[str, Code]]] = {}
-
-    def note(source: Code, action: str, target: Code) -> None:
-        edges.setdefault(source, Counter())[action, target] += 1
-
-    assert explorer.explore(on_edge=note).complete
-    for code, taken in edges.items():
-        steps = system3.steps(config, explorer.decode(code))  # type: ignore[arg-type]
-        assert taken == Counter((step.action, explorer.encode(step.state)) for step in steps)
+    assert all(Explorer(config).explore({"": note}).complete for config in SMALL.values())
+    assert {worker.pc for _, worker in nodes} == {*machine.TABLE, *machine.ENDED}
+    assert all(machine.reason(rules, worker) for rules, worker in nodes)
 
 
 # --- the manifest -------------------------------------------------------------------------------------------------

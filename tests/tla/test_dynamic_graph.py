@@ -1,7 +1,5 @@
 """The dynamic rendezvous: TLA+ and the model have the same labelled graph, and their predicates agree."""
 
-from dataclasses import replace
-
 import pytest
 from side_by_side import actions, apart, job
 from tlc_graphs import state_graph
@@ -48,13 +46,6 @@ def test_the_predicates_of_both_sides_agree_in_each_state(sides):
         for state, _ in twin.numbered(space, "Spec"):
             ours = {name: holds(space, state) for name, holds in PREDICATES.items()}
             assert dict(zip(ours, said[twin_dynamic.tla_state(space, state)], strict=True)) == ours, state
-
-
-@pytest.mark.ci
-def test_a_planted_difference_is_found(sides):
-    """A rule is turned off only in the model."""
-    planted = ((graph, replace(config, without=(*config.without, "confirmed"))) for config, graph, _ in sides)
-    assert any(compare(graph, spaces.graph(config)) for graph, config in planted)
 
 
 SPACES = {

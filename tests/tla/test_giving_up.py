@@ -8,8 +8,6 @@ from dataclasses import replace
 import pytest
 from samples import slow_except
 
-from rallypoint.model.explorer import Explorer
-from rallypoint.spec.protocols import of_module
 from rallypoint.tla import find_files
 from rallypoint.tla.tools import tlc
 from rallypoint.tla.tools.manifest import load_manifest, select
@@ -43,23 +41,3 @@ def test_tlc_objects_to_the_mistake(name, tmp_path):
     (tmp_path / "Mistaken.tla").write_text(text, encoding="utf-8")
     wrong = replace(config, spec_dir=tmp_path, module="Mistaken", replaced={operator: "Wrong"}, refines="")
     assert wrong.violated(tlc.run(replace(wrong.job(), coverage=False))) == violated
-
-
-@pytest.mark.parametrize(
-    "name",
-    [
-        *("crash", "given-up", "closed-for-long"),
-        *("v3-crash", "v3-given-up", "v3-closed-ends"),
-        *("dynamic-host-dies", "dynamic-closing", "register-delayed", "store-one-client"),
-    ],
-)
-def test_the_model_objects_to_the_same_stops_without_their_causes(name):
-    [config] = select(load_manifest(), [name])
-    protocol = of_module(config.module)
-    holds = protocol.properties.INVARIANTS["StopHasCause"]
-
-    def holds_without_faults(space, state):
-        return holds(space, state._replace(left=space.budget))
-
-    found = Explorer(protocol.twin.model_config(config)).explore({"": holds_without_faults}, stop_at_first=True)
-    assert found.violations

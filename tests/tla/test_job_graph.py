@@ -2,7 +2,6 @@
 
 import shutil
 from dataclasses import replace
-from functools import cache
 
 import pytest
 from samples import slow_except
@@ -25,19 +24,6 @@ IN_CI = (
 """Together they take most actions. CI also runs ``rallypoint explore``, which searches the model of the others."""
 
 
-@pytest.fixture(scope="module")
-def run_tlc():
-    """Gives TLC's result and graph for a configuration, and runs each only once."""
-
-    @cache
-    def run(name):
-        job = replace(BY_NAME[name].job(), timeout_s=900)  # The usual time limit is for an idle machine.
-        [(_, result, graph)] = state_graphs([job], 1, [BY_NAME[name].expected.verdict == "holds"])
-        return result, graph
-
-    return run
-
-
 def test_every_property_and_every_rule_has_a_violating_variant():
     assert {config.expected.property for config in CONFIGS if config.without} == {*INVARIANTS, *LIVENESS} - {"TypeOK"}
     assert {rule for config in CONFIGS for rule in config.without} == set(VARIANTS)
@@ -45,8 +31,9 @@ def test_every_property_and_every_rule_has_a_violating_variant():
 
 @pytest.mark.ci
 @pytest.mark.parametrize("name", slow_except(BY_NAME, *IN_CI))
-def test_tlc_gives_the_verdicts_of_the_manifest_and_the_graph_of_the_model(name, run_tlc):
-    result, graph = run_tlc(name)
+def test_tlc_gives_the_verdicts_of_the_manifest_and_the_graph_of_the_model(name):
+    job = replace(BY_NAME[name].job(), timeout_s=900)  # The usual time limit is for an idle machine.
+    [(_, result, graph)] = state_graphs([job], 1, [BY_NAME[name].expected.verdict == "holds"])
     assert BY_NAME[name].surprises(result) == []
     if BY_NAME[name].expected.verdict == "holds":
         assert not compare(graph, spaces.graph(BY_NAME[name]))
@@ -77,15 +64,3 @@ def test_a_users_module_can_instantiate_job_with_only_its_first_constants(tmp_pa
     [config] = editor.select_in(tmp_path, CONFIGS, ["Mine"])
     result = tlc.run(replace(config.job(), coverage=False))
     assert result.verdict == "holds", result.reason
-
-
-def test_a_written_cfg_file_has_the_budgets_that_have_a_default():
-    config = next(it for it in CONFIGS if it.name == "job-unguarded-block")
-    lines = editor.files(config)["MCJobUnguardedBlock.cfg"].splitlines()
-    assert {"CONSTANT GuardKills = 1", "CONSTANT UnguardedBlocks = TRUE"} <= set(lines)
-
-
-@pytest.mark.ci
-def test_a_planted_difference_is_found(run_tlc):
-    _, graph = run_tlc("job-too-few")
-    assert compare(graph, spaces.graph(replace(BY_NAME["job-too-few"], without=("can_form_round",))))

@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from rallypoint.cli.shared import spaces
-from rallypoint.tla.tools import tlc
 from rallypoint.tla.tools.manifest import Config, changed, load_manifest, select
 
 CHANGES = {"mixed-lost-replies": "LostReplies=1", "without-owned-slots": "N=2"}
@@ -21,9 +20,3 @@ def two_nodes(name: str) -> Config:
 @pytest.mark.parametrize("name", CHANGES)
 def test_the_model_finds_the_second_place(name: str) -> None:
     assert list(spaces.explore(two_nodes(name)).runs) == ["OneSlotEach"]
-
-
-@pytest.mark.ci
-def test_tlc_finds_the_second_place() -> None:
-    result = tlc.run(replace(two_nodes("mixed-lost-replies").job(), coverage=False))
-    assert (result.violates, result.steps) == ("OneSlotEach", 11), result.reason

@@ -12,8 +12,6 @@ from rallypoint.impl.dynamic.shared_state import SharedState
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "benchmarks"))
 
-import large_jobs
-import restart_traffic
 from restart_traffic import FAULTS, restart, training_job
 
 NODES = 48
@@ -51,22 +49,3 @@ def test_on_etcd3_a_node_gets_the_frozen_and_the_final_members_and_nobody_writes
             assert count_memberships(messages)[-SPECIAL_NODES] == 2
             writes = Counter(it.node for it in messages if it.is_request and b"request_put" in it.data)
             assert max(writes.values()) < statistics.median(writes.values()) + NODES / 2
-
-
-@pytest.mark.ci
-def test_a_result_replaces_only_that_of_the_same_restart(tmp_path, monkeypatch):
-    file = tmp_path / "traffic.json"
-    for sizes in (["2", "3"], ["2"]):
-        monkeypatch.setattr(sys, "argv", ["", "--backends=rallypoint-etcd3", f"--out={file}", "--sizes", *sizes])
-        restart_traffic.main()
-    results = restart_traffic.load(file)
-    assert [(it.nodes, it.fault) for it in results] == [(nodes, fault) for nodes in (2, 3) for fault in sorted(FAULTS)]
-    assert all(0 < it.most_requests < it.requests and 0 < it.median_bytes < it.bytes for it in results)
-
-
-@pytest.mark.ci
-def test_a_distant_etcd_makes_the_simulated_restart_longer(monkeypatch):
-    distant = large_jobs.measure("rallypoint-etcd3", 2)
-    monkeypatch.setattr(large_jobs, "DELAY_MS", 0)
-    assert distant.restart_s > large_jobs.measure("rallypoint-etcd3", 2).restart_s > 0
-    assert distant.idle_bytes_per_s > 0

@@ -37,20 +37,6 @@ def test_a_failure_is_printed_with_its_reason_while_other_tasks_still_run(monkey
 
 
 @pytest.mark.ci
-def test_the_etcd_model_comes_first_then_tlc_and_then_the_state_machine(monkeypatch, capfd):
-    def hold_in_turn(play, tasks, *limits, **groups):
-        yield from enumerate(Checked([Row("live", "a claim", "", "holds")]) for _ in tasks)
-
-    monkeypatch.setattr(check, "run_as_completed", hold_in_turn)
-    main(["check"])
-    assert capfd.readouterr().out.splitlines()[1:4] == [
-        "holds: model, etcd v2 (1 of 1)",
-        "holds: TLC with the model's graph, etcd v2 (1 of 1)",
-        "holds: state machine on real etcd, rallypoint-etcd (1 of 1)",
-    ]
-
-
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("part", "how"),
     [

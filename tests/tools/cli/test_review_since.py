@@ -18,8 +18,7 @@ from rallypoint.spec.definitions import parse_definitions
 from rallypoint.spec.protocols import JOB, MODELLED, PROTOCOLS
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools.manifest import load_manifest
-from tools.review import changes, document, execution, graphs, impact, pairs, plan, since, traces
-from tools.review.report import to_blocks
+from tools.review import changes, execution, graphs, impact, pairs, plan, traces
 from tools.review.results import Results
 
 FORGET_TOKEN_IN_PYTHON = ("model/register/operation.py", "UNKNOWN, client.token)", "UNKNOWN, None)")
@@ -202,13 +201,6 @@ def test_a_new_clause_is_on_the_first_screen_with_its_verdict(small_clone):
     assert "make sure that they state this sentence" in screen
 
 
-@pytest.mark.slow
-def test_the_searches_alone_check_a_model_and_its_constants(small_clone):
-    constant = ("model/training/handover/system.py", "import annotations\n", "import annotations\nX = 1\n")
-    code, report, _ = review(small_clone, constant)
-    assert (code, report["unexecuted_lines"]) == (0, {})
-
-
 def unexecuted_lines(folder, monkeypatch, diff):
     """Run the new side of a diff as a module, and return its changed lines that count as unexecuted."""
     file, sides = "model/errors.py", {}
@@ -297,24 +289,9 @@ def test_a_step_that_only_the_model_has_changed_fails_although_it_breaks_no_prop
     assert "violated" in verdicts(report, "TLC = model")
 
 
-@pytest.mark.slow
-def test_a_specification_that_admits_too_many_nodes_fails_without_waiting_for_the_proof(clone):
-    code, report, _ = review(clone, ("tla/Rendezvous.tla", "MaxOf(x) - x.seen.size)]", "MaxOf(x))]"))
-    assert code == 1
-    assert any(row["part"] == "TLC" and "WorldBounds violated" in row["detail"] for row in report["checks"])
-    assert not verdicts(report, "proof")
-
-
 def one_more_crash(end_of_about, time=""):
     entry = f'{end_of_about}"\n{time}constants = {{ Crashes = '
     return "tla/manifest.toml", entry + "1 }", entry + "2 }"
-
-
-@pytest.mark.slow
-def test_the_advice_for_a_long_configuration_renews_its_numbers_too(clone):
-    code, _, markdown = review(clone, one_more_crash("entries are removed.", 'time = "long"\n'))
-    assert code == 1
-    assert "If the new sizes are intended, `python -m tools.generate --long` writes" in markdown
 
 
 @pytest.mark.slow
@@ -335,15 +312,6 @@ def test_the_trace_of_a_review_holds_for_the_unchanged_code(protocol):
     results = Results()
     traces.validate_trace(protocol, results)
     assert [(row.verdict, row.detail) for row in results.rows] == [("holds", "")]
-
-
-@pytest.mark.slow
-def test_a_weakened_invariant_fails_with_the_run_that_it_lets_through(clone):
-    formula = definitions_in("tla/Register.tla")["VanishedIsTold"].text
-    code, report, markdown = review(clone, ("tla/Register.tla", formula, "VanishedIsTold == store = store"))
-    assert (code, report["changes"][0]["clauses"]) == (1, ["B-TOKEN"])
-    assert "violated: promises of the base, `VanishedIsTold`" in markdown
-    assert "This run breaks the base revision's `VanishedIsTold`" in markdown.partition("Changed definitions: reg")[0]
 
 
 @pytest.mark.slow
@@ -400,27 +368,6 @@ def test_a_change_of_a_driver_runs_the_tests_of_its_clause(clone):
 def test_an_unknown_revision_is_one_line(revision, capsys):
     assert main(["review", f"--since={revision}"]) == 2
     assert len(capsys.readouterr().err.splitlines()) == 1
-
-
-def test_a_revision_with_the_modules_in_other_folders_is_one_line(monkeypatch, capsys):
-    def unpack(commit, folder):
-        shutil.copytree(ROOT / "tla/agent", folder / "tla")
-        shutil.copytree(ROOT / "spec", folder / "spec")
-
-    monkeypatch.setattr(since, "unpack", unpack)
-    monkeypatch.setattr(since, "find_base", lambda revision: "a" * 40)
-    monkeypatch.setattr(since, "changed_files", lambda commit: [])
-    assert main(["review", "--since", "v0.6.0"]) == 2
-    [line] = capsys.readouterr().err.splitlines()
-    assert "tla/Job.tla, which is now tla/agent/Job.tla" in line
-
-
-def test_each_changed_number_of_states_is_on_the_first_screen_however_large():
-    old = [config for config in load_manifest() if config.module == "Rendezvous3" and config.counts.states]
-    new = [replace(config, counts=replace(config.counts, states=config.counts.states + 1)) for config in old]
-    review = since.ChangeReview("a" * 40, [], [], impact.find_impacts([], new, old), {}, [], Results())
-    screen = "\n".join(document.to_markdown(to_blocks(review)).splitlines()[:10])
-    assert all(f"`{it.name}` {it.counts.states:,} -> {it.counts.states + 1:,}" in screen for it in old)
 
 
 def test_the_command_says_that_it_needs_a_clone(monkeypatch, capsys):

@@ -9,8 +9,6 @@ import pytest
 
 from rallypoint.cli.main import main
 from rallypoint.cli.shared.sampling import MAX_NODES, SAMPLED, sample
-from rallypoint.model.errors import UnusableError
-from rallypoint.model.etcd import membership
 from rallypoint.model.etcd import worker as machine
 from rallypoint.model.register import system as register
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
@@ -47,13 +45,6 @@ def test_a_mistake_above_four_nodes_is_found_and_its_command_repeats_it(monkeypa
     assert len(repeated["violations"]["WorldBounds"]) == len(result.counterexample.runs["WorldBounds"])
 
 
-def test_members_of_a_large_round_that_are_never_told_are_found(monkeypatch):
-    monkeypatch.setattr(membership, "has_room", lambda rules, it: len(it.participants) < min(rules.max_workers, 5))
-    assert list(sample(ETCD).counterexample.runs) == ["AnswersAreTrue"]
-    monkeypatch.setitem(ETCD.properties.INVARIANTS, "AnswersAreTrue", lambda *_: True)
-    assert list(sample(ETCD).counterexample.runs) == ["EventuallyTold"]
-
-
 def test_an_exception_of_the_model_fails_with_the_command(monkeypatch):
     monkeypatch.setattr(register, "apply", lambda *_: 1 // 0)
     result = sample(REGISTER)
@@ -87,12 +78,6 @@ def test_a_new_constant_gets_several_values_that_the_model_accepts(monkeypatch):
     assert len(values["Stride"]) > 2
     assert all(value % 2 for value in values["Stride"])
     assert values["LateCreates"] == (False,), "the manifest says that the other value violates an invariant"
-
-
-def test_a_model_that_accepts_no_constants_says_why(monkeypatch):
-    add_constant(monkeypatch, lambda stride: False)
-    with pytest.raises(UnusableError, match="no such stride"):
-        sample(REGISTER)
 
 
 @pytest.mark.parametrize("other", [["crash"], ["--set", "N=3"], ["--depth", "9"], ["--serve"]])

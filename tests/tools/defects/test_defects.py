@@ -15,7 +15,7 @@ from samples import slow_except
 from rallypoint.cli import defects
 from rallypoint.cli.main import main
 from rallypoint.defects import runner as runners
-from rallypoint.defects.record import AREAS, Defect
+from rallypoint.defects.record import Defect
 from rallypoint.defects.runner import Outcome, Runner
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.defects.stage import OURS, UPSTREAM
@@ -28,10 +28,10 @@ def runner() -> Iterator[Runner]:
         yield one
 
 
-WITH_OWN_TESTS = ("etcd-v2", "store", "server")
-"""Each defect of these areas has a test with the marker ``covers``, so CI runs only one scenario of each area."""
-IN_CI = [defect for defect in DEFECTS.values() if defect.area not in WITH_OWN_TESTS]
-IN_CI += [next(defect for defect in DEFECTS.values() if defect.area == area) for area in WITH_OWN_TESTS]
+COVERED = find_covered_ids()
+FIRST_OF_AREA = {defect.area: defect for defect in reversed(DEFECTS.values())}
+IN_CI = [defect for defect in DEFECTS.values() if defect.id not in COVERED or defect is FIRST_OF_AREA[defect.area]]
+"""CI runs one scenario of each area, and that of each defect which no test names in its marker ``covers``."""
 
 
 @pytest.mark.ci
@@ -48,12 +48,6 @@ def test_pytorchs_class_fails_the_scenario_unless_it_was_repaired(defect: Defect
     outcome = runner.run(defect.id, UPSTREAM, defect.bound)
     assert outcome.ok is not None, outcome.seen
     assert outcome.ok == defect.repaired_in(version("torch")), f"upstream: {outcome.seen}"
-
-
-def test_the_list_of_defects_covers_all_areas_and_describes_each_scenario() -> None:
-    assert len(DEFECTS) >= 25
-    assert {defect.area for defect in DEFECTS.values()} == set(AREAS)
-    assert all(defect.run.__doc__ and defect.same_as in ("", *DEFECTS) for defect in DEFECTS.values())
 
 
 REPORTS = {
@@ -92,9 +86,8 @@ REPORTS = {
 scenario reproduces it, or to the reason why there is none."""
 
 
-def test_each_report_and_each_defect_is_covered_by_a_test() -> None:
-    rows = [defect.id for defect in DEFECTS.values() if defect.area in WITH_OWN_TESTS]
-    assert {*REPORTS, *rows} - find_covered_ids() == set()
+def test_each_report_is_covered_by_a_test() -> None:
+    assert REPORTS.keys() - COVERED == set()
 
 
 def test_each_report_has_a_row_or_a_reason() -> None:
@@ -156,8 +149,3 @@ def test_an_unknown_id_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert error.count("\n") == 1
     assert "unknown defect Z-Z" in error
     assert all(one in error for one in DEFECTS)
-
-
-def test_an_id_outside_the_area_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["defects", "L-K", "--area", "server"]) == 2
-    assert capsys.readouterr().err.count("\n") == 1

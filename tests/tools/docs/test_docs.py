@@ -222,9 +222,8 @@ def endpoint() -> Iterator[str]:
         yield server.get_endpoint()
 
 
-LOOKS = ("status", "gc", "explore", "review")
-LONG = (["explore"], ["explore", "--sample", "etcd"])
-"""CI runs the first beside the tests, and test_sampling.py runs the second with fewer walks."""
+LOOKS = ("status", "gc", "review")
+"""``explore`` is not among them, because CI searches the configurations beside the tests."""
 
 
 def looking() -> list[list[str]]:
@@ -233,7 +232,7 @@ def looking() -> list[list[str]]:
     found = [words[1:] for text in texts for words in commands(text) if words[0] == "rallypoint"]
     found = [words for words in found if not {"--serve", "--since"} & set(words)]  # a server, and a branch's checks
     found = [words for words in found if "node-1:" not in " ".join(words)]  # tests/agent/hosts has these hosts.
-    names = [words for words in found if words and words[0] in LOOKS and words not in LONG]
+    names = [words for words in found if words and words[0] in LOOKS]
     return [list(words) for words in dict.fromkeys(map(tuple, names)) if "$(" not in " ".join(words)]
 
 

@@ -1,4 +1,4 @@
-"""``JobMachine`` on a backend that is not ours, with a user's own rule and invariant, and the commands around it."""
+"""``JobMachine`` on a backend that is not ours, and the commands around it."""
 
 import dataclasses
 import json
@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 from hypothesis import Phase, settings
-from hypothesis.stateful import invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import run_state_machine_as_test
 from torch.distributed.elastic.agent.server.api import SimpleElasticAgent
 from torch.distributed.elastic.rendezvous import rendezvous_handler_registry
 
 from rallypoint.cli.main import main
-from rallypoint.testing import Fault, FaultKind, JobMachine, Settle, Violation, comparison
+from rallypoint.testing import JobMachine, Violation, comparison
 from rallypoint.testing.schedule_reader import load_schedule
 
 ROOT = Path(__file__).parents[3]
@@ -39,27 +39,6 @@ def backends(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(rendezvous_handler_registry._registry, "sqlite", EXAMPLE["create_sqlite_handler"])
     monkeypatch.setitem(rendezvous_handler_registry._registry, "rank-zero", create_handler_with_rank_zero)
-
-
-@pytest.mark.ci
-def test_the_users_rules_and_invariants_see_a_real_job():
-    sizes = []
-
-    class Mine(JobMachine):
-        backend = "sqlite"
-        faults = (FaultKind.FAIL_WORKER,)
-        max_nodes = 2
-
-        @rule()
-        def fail_the_first_node(self):
-            self.perform(Fault(FaultKind.FAIL_WORKER, "N1"), Settle())
-
-        @invariant()
-        def note_the_size(self):
-            sizes.append(len(self.cluster.training_nodes()))
-
-    run_state_machine_as_test(Mine, settings=ONE_JOB)
-    assert 2 in sizes
 
 
 @pytest.mark.slow

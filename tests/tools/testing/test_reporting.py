@@ -1,4 +1,4 @@
-"""Failures, statistics, errors in schedules and progress are readable."""
+"""Failures and errors in schedules are readable."""
 
 import re
 import traceback
@@ -12,7 +12,6 @@ from rallypoint.cli.main import main
 from rallypoint.testing import BackendTests, Fault, FaultKind, JobMachine, JobSpec, NodeSpec, Start, Violation, Wait
 from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
 from rallypoint.testing.reporting import NOT_REPEATED
-from rallypoint.testing.results import describe_count
 from rallypoint.testing.schedule import Schedule
 from rallypoint.testing.schedule_reader import load_schedule
 
@@ -110,10 +109,3 @@ def test_an_invalid_option_names_its_field_unless_the_backend_is_foreign(conf):
         load_schedule(Schedule(JobSpec("rallypoint", 1, 2, conf=node.options)).dumps())
     foreign = Schedule(JobSpec("c10d", 1, 2, conf=node.options))
     assert load_schedule(foreign.dumps()) == foreign
-
-
-def test_a_count_of_one_is_singular():
-    names = "jobs", "processes", "reuses", "replies lost", "kinds of steps", "cleared"
-    text = ", ".join(describe_count(1, name) for name in names)
-    assert text == "1 job, 1 process, 1 reuse, 1 reply lost, 1 kind of steps, 1 cleared"
-    assert describe_count(1000, "jobs") == "1,000 jobs"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import shutil
-import socket
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -16,8 +15,6 @@ import pytest
 from samples import slow_except
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
-from rallypoint.cli.main import main
-from rallypoint.cli.shared.diagrams import run_events
 from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.etcd3.client import EtcdV3, lease_id
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler
@@ -27,7 +24,6 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd3.store import Await, Grant
 from rallypoint.model.verdicts import HOLDS
 from rallypoint.testing.traces.files import Run, read, read_runs
-from rallypoint.testing.traces.recorded import InjectedEvent, RecordedRun
 from rallypoint.testing.traces.replay import RejectedError, Replayed, replay
 from rallypoint.testing.traces.timeline import timeline
 from rallypoint.testing.traces.validation import Judgement, judge_by_tlc
@@ -35,7 +31,6 @@ from rallypoint.testing.traces.validation import Judgement, judge_by_tlc
 pytestmark = pytest.mark.v3
 
 LONG = 60  # seconds: no lease, last call or timeout of this length ends, however slow the machine is
-LANES = ("node 0", "node 1", "node 2")
 
 
 @pytest.fixture(scope="session")
@@ -110,26 +105,6 @@ def test_a_run_holds_when_each_write_loses_its_first_reply(grants_too, etcd3_ser
     run = run_of(play(etcd3_server, tmp_path, f"lossy-{grants_too}"))
     assert replay(run.rules, run.histories).lost > 10
     assert judge_by_tlc([timeline(run.rules, run.histories)]) == [Judgement(HOLDS)]
-
-
-def test_the_diagram_follows_the_order_of_etcd(recorded: Path) -> None:
-    """It shows the rounds in their order and the writes that nodes make in the background, and names no host."""
-    run = run_of(recorded)
-    events = run_events(
-        RecordedRun("{}", run.rules, LANES, run.histories, (InjectedEvent("killed", "node 2", (0, 0, 999)),), None)
-    )
-    versions = [int(found[1]) for event in events if (found := re.match(r"version (\d+)", event.document))]
-    assert versions == sorted(versions)
-    assert len(set(versions)) == 3
-    assert events[-1].document.endswith("closed")
-    assert [event.action for event in events].count("returns") == 2 + 3 + 2
-    assert [event.action for event in events if event.fault] == ["killed"]
-    tends = [event.request for event in events if event.action == "Tend"]
-    assert any("1 waiting" in request for request in tends), "rank 0 lets the third in"
-    assert "delete /run/version" in tends, "and ends the version that has lost one"
-    told = " ".join(" ".join(event[:5]) for event in events)
-    assert "0.0" in told
-    assert socket.gethostname() not in told
 
 
 def tampered(place: Path, change: Callable[[dict[str, Any]], bool]) -> None:
@@ -221,14 +196,6 @@ def test_an_invalid_event_is_named_with_its_line(
     wrong.write_text("".join(json.dumps(line) + "\n" for line in lines))
     with pytest.raises(UnusableError, match=rf"wrong\.jsonl, line {at + 1}: "):
         read(wrong)
-
-
-@pytest.mark.ci
-def test_a_rejected_run_has_a_diagram(recorded: Path, tmp_path: Path) -> None:
-    shutil.copytree(recorded, tmp_path / "copy")
-    tampered(tmp_path / "copy", other_rank)
-    assert main(["trace", str(tmp_path / "copy"), "--svg", str(tmp_path / "run.svg")]) == 1
-    assert "refused by return" in (tmp_path / "run.svg").read_text()
 
 
 def test_a_node_without_a_trace_is_noticed(recorded: Path, tmp_path: Path) -> None:

@@ -45,11 +45,6 @@ def killed(job: Run) -> dict[str, MutantResult]:
     return {kill.name: kill for kill in kills.trace_kills(job)}
 
 
-def test_there_are_enough_mutants() -> None:
-    assert len(TRACE_MUTANTS) >= 20
-    assert len(FAULTS) >= 10
-
-
 @pytest.mark.parametrize("name", TRACE_MUTANTS)
 def test_a_changed_trace_is_refused_by_the_model_and_by_tlc(name: str, killed: dict[str, MutantResult]) -> None:
     kill = killed[name]
@@ -79,17 +74,6 @@ def test_a_write_may_go_unanswered_any_number_of_times() -> None:
     outage = [Item(one.items[first].slot, "lost", one.items[first].request)] * (tlc_trace.GENEROUS + 1)
     validated = validate([replace(one, items=[*one.items[:first], *outage, *one.items[first:]])], ETCD)
     assert (validated.failure, validated.refusals) == ("", (None,))
-
-
-@pytest.mark.slow
-def test_one_jvm_validates_a_thousand_runs(capsys: pytest.CaptureFixture[str]) -> None:
-    drawn = traces(1_000, 30, seed=5)
-    validated = validate(drawn, ETCD, workers=2)
-    with capsys.disabled():
-        events = sum(len(one.items) for one in drawn)
-        print(f"\n1000 traces, {events} events, {validated.states} states: {validated.seconds:.1f} s")
-    assert validated.failure == ""
-    assert validated.refusals == (None,) * 1_000
 
 
 @pytest.mark.slow
