@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-LONGEST_FIRST = ("stateful", "tools/defects", "tla", "npu", "training", "agent", "rendezvous", "tools")
+LONGEST_FIRST = ("stateful", "tools/defects", "tools/docs", "tla", "npu", "training", "agent", "rendezvous", "tools")
 """The folders of tests/ that have long files. All others follow."""
 
 

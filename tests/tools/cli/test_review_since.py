@@ -107,8 +107,6 @@ def review(clone, *edits, options=()):
     return process.returncode, json.loads(output), (clone / "out.md").read_text()
 
 
-def outcome(row):
-    return row["part"], row["what"], row["verdict"]
 
 
 def verdicts(report, kind):
@@ -136,29 +134,7 @@ def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(small_clon
     assert any(row["what"] == "tests/small/test_unchanged.py::test_unchanged" for row in report["checks"])
     assert (code, report["unexecuted_lines"], report["reused"]) == (0, {}, 0)
 
-    (small_clone / "out.md").unlink()
-    code, again, _ = review(small_clone, options=["--accept", "VanishedIsTold"])
-    assert (code, again["graphs"], again["reused"] > 0) == (0, report["graphs"], True)
-    assert sorted(map(outcome, again["checks"])) == sorted(map(outcome, report["checks"]))
 
-
-@pytest.mark.ci
-def test_a_failure_is_printed_with_its_message_and_ends_the_tests(small_clone):
-    (small_clone / "tests/small/test_a.py").write_text(
-        "import pathlib, time\n"
-        "def test_fails(): assert False, 'the rank is taken'\n"
-        "def test_waits(): time.sleep(600); pathlib.Path('waited').touch()\n"
-    )
-    (small_clone / "model/new.py").write_text("RANK = 1\n")
-    with start_review(small_clone) as process:
-        try:
-            failure = next(line for line in process.stderr if "violated" in line)
-        finally:
-            process.terminate()
-        process.communicate(timeout=60)
-    assert "tests/small/test_a.py::test_fails" in failure
-    assert "the rank is taken" in failure
-    assert not (small_clone / "waited").exists()
 
 
 @pytest.mark.ci

@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -55,12 +56,15 @@ class Block(NamedTuple):
     runs: bool
 
 
-def blocks(page: Path) -> Iterator[Block]:
-    for token in MarkdownIt().parse(page.read_text(encoding="utf-8")):
+@cache
+def blocks(page: Path) -> list[Block]:
+    found = []
+    for token in MarkdownIt().disable("inline").parse(page.read_text(encoding="utf-8")):
         if token.type in {"fence", "code_block"}:
             line = token.map[0] + 1 if token.map else 0
             language, _, how = token.info.partition(" ")
-            yield Block(str(page.relative_to(ROOT)), line, language, token.content, how == "run")
+            found.append(Block(str(page.relative_to(ROOT)), line, language, token.content, how == "run"))
+    return found
 
 
 BLOCKS = [block for page in PAGES for block in blocks(page)]
@@ -247,7 +251,7 @@ def test_the_read_only_commands_run(endpoint: str, capsys: pytest.CaptureFixture
     handler._rdzv_impl.leave()
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if any(one.language == "python" for one in blocks(page))])
+@pytest.mark.parametrize("page", sorted({ROOT / one.page for one in BLOCKS if one.language == "python"}))
 def test_the_python_of_a_page_runs(page: Path, endpoint: str, capsys: pytest.CaptureFixture[str]) -> None:
     """A comment behind a ``print`` is a line of the output."""
     scope: dict[str, object] = {"__name__": page.stem}
