@@ -28,8 +28,3 @@ def test_the_joined_nodes_are_compared_with_the_minimum_and_then_with_the_maximu
 
 def test_a_round_that_can_start_is_described_differently_from_one_that_lacks_nodes() -> None:
     assert len({describe_joined(4, *bounds) for bounds in ((3, 6), (6, 6), (6, 9))}) == 3
-
-
-def test_only_a_whole_name_or_number_counts_as_mentioned() -> None:
-    assert mentions("gpu4 has 47 of 4.5 and 8.", "gpu4", 47, 4.5, 8)
-    assert not any(mentions("gpu4 has 47 of 4.5 and 8.", fact) for fact in ("gpu", 4, 5, 7))

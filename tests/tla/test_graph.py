@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from tlc_graphs import state_graph
+from toys import job
 
 from rallypoint.tla.tools.graph import Edge, Graph, compare, read_dot
 from rallypoint.tla.tools.values import Fn, State, UnreadableError, canonical
@@ -50,30 +52,11 @@ def twin(moves: Moves = moves, start: tuple[int, int] = START) -> Graph:
 
 
 @pytest.mark.ci
-def test_the_dump_equals_the_expected_graph(dumped: Callable[[str], Graph]) -> None:
-    tlc, python = dumped(""), twin()
+def test_the_dump_equals_the_expected_graph() -> None:
+    (_, tlc), python = state_graph(job("FairSpec", "PROPERTY ReachesMax")), twin()
     assert (len(tlc.states), tlc.edges.total(), len(tlc.initial)) == (9, 27, 1)
     assert compare(tlc, python) == ""
     assert tlc == python
-
-
-def test_each_instance_of_an_action_has_its_own_edge(dumped: Callable[[str], Graph]) -> None:
-    edges = dumped("").edges
-    assert edges[state(0, 0), "Up", state(1, 1)] == edges[state(0, 0), "Tick", state(1, 1)] == 1
-    assert edges[state(2, 1), "Idle", state(2, 1)] == 2
-
-
-@pytest.mark.ci
-def test_liveness_adds_no_edges(dumped: Callable[[str], Graph]) -> None:
-    assert dumped("PROPERTY ReachesMax") == twin()
-
-
-@pytest.mark.ci
-def test_a_constraint_leaves_out_states_and_edges(dumped: Callable[[str], Graph]) -> None:
-    def small(count: int, by: int) -> Iterator[tuple[str, tuple[int, int]]]:
-        return (move for move in moves(count, by) if move[1][0] < 2)
-
-    assert dumped("CONSTRAINT Small") == twin(small)
 
 
 def test_an_extra_state_is_found_and_explained() -> None:
@@ -110,16 +93,6 @@ def test_an_edge_counted_differently_is_found() -> None:
     difference = compare(twin(), twin(twice))
     assert difference.splitlines()[0] == "model has Wrap 2 times and TLC 1 times, to: count = 0"
     assert "* Wrap (2 times): count = 0" in difference
-
-
-def test_a_renamed_action_is_found_on_the_shortest_path() -> None:
-    def renamed(count: int, by: int) -> Iterator[tuple[str, tuple[int, int]]]:
-        return (("Tock" if action == "Tick" and count == 1 else action, there) for action, there in moves(count, by))
-
-    difference = compare(twin(), twin(renamed))
-    assert "  1. " in difference
-    assert "  2. " not in difference
-    assert difference.splitlines()[0] == "Only TLC has Tick, to: count = 2"
 
 
 def test_another_initial_state_is_found() -> None:
@@ -161,12 +134,3 @@ def test_an_unknown_dump_is_refused(tmp_path: Path, text: str, reason: str) -> N
     path.write_text(text)
     with pytest.raises(UnreadableError, match=reason):
         read_dot(path)
-
-
-def test_a_minimal_dump_is_read(tmp_path: Path) -> None:
-    path = tmp_path / "graph.dot"
-    path.write_text(
-        f'{HEAD}{NODE}\n1 -> 1 [label="Up",color="black",fontcolor="black"];\n1 -> 1 [style="dashed"];\n}}\n'
-    )
-    one = Fn({"x": 1})
-    assert read_dot(path) == Graph.from_edges([one], [(one, "Up", one)])

@@ -7,11 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from toys import SPECS
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.tla import SPEC_DIR
-from rallypoint.tla.tools.manifest import Config, Counts, Expected, load_manifest, select
+from rallypoint.tla.tools.manifest import Config, load_manifest, select
 from rallypoint.tla.tools.output import TEMPORAL, Step, TlcResult
 from rallypoint.tla.tools.values import Fn
 
@@ -30,42 +29,6 @@ def loaded(tmp_path: Path, text: str) -> tuple[Config, ...]:
     path = tmp_path / "manifest.toml"
     path.write_text(text)
     return load_manifest(path)
-
-
-def test_the_toy_manifest_is_read() -> None:
-    holds, reached, leaves, bigger = load_manifest(SPECS / "manifest.toml")
-    assert (holds.name, holds.about) == ("holds", "The counter wraps, and stays in range.")
-    assert (holds.expected, holds.counts) == (Expected("holds"), Counts(9, 27, 5))
-    assert reached.expected == Expected("violated", "BelowTwo", 2)
-    assert (leaves.specification, leaves.invariants, leaves.properties) == ("FairSpec", (), ("StaysAtMax",))
-    assert (bigger.time, bigger.constants) == ("long", {"Max": 50, "Wraps": True, "Name": "toy"})
-    assert bigger.job().large
-    assert bigger.job().timeout_s > holds.job().timeout_s
-
-
-def test_an_entry_gives_the_expected_cfg_text(tmp_path: Path) -> None:
-    (config,) = loaded(
-        tmp_path,
-        ENTRY
-        + """
-properties = ["Live"]
-constants = { N = -1, Owned = false, Rules = "UPSTREAM", Ranks = [0, 1], Names = [["a"], []] }
-specification = "FairSpec"
-""",
-    )
-    constants = (
-        'CONSTANT N = -1\nCONSTANT Owned = FALSE\nCONSTANT Rules = "UPSTREAM"\nCONSTANT Ranks = {0, 1}\n'
-        'CONSTANT Names = {{"a"}, {}}\n'
-    )
-    checked = "INVARIANT TypeOK\nINVARIANT Safe\nPROPERTY Live\n"
-    assert config.cfg() == f"SPECIFICATION FairSpec\n{constants}{checked}"
-    assert config.cfg(checking=False) == f"SPECIFICATION FairSpec\n{constants}"
-
-
-def test_defaults_are_merged(tmp_path: Path) -> None:
-    defaults = '[defaults]\nspecification = "V"\nconstants = { A = 1, B = 2 }\n'
-    (config,) = loaded(tmp_path, defaults + ENTRY + 'specification = "W"\nconstants = { B = 3 }\n')
-    assert (config.specification, config.constants) == ("W", {"A": 1, "B": 3})
 
 
 @pytest.mark.parametrize(

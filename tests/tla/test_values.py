@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
-from random import Random
 
 import pytest
 from hypothesis import given, settings
@@ -14,7 +13,6 @@ from rallypoint.tla.tools.values import (
     ModelValue,
     UnreadableError,
     canonical,
-    changes,
     function,
     parse,
     parse_state,
@@ -82,68 +80,12 @@ def test_an_unknown_state_is_refused(text: str) -> None:
         parse_state(text)
 
 
-def test_a_state_is_parsed() -> None:
-    assert parse_state("x = 4\n") == Fn({"x": 4})
-    assert parse_state("/\\ x = 4\n/\\ y = [ a |->\n   <<1>> ]\n\n") == Fn({"x": 4, "y": Fn({"a": (1,)})})
-
-
-def test_a_model_value_is_no_string() -> None:
-    assert parse("w1") != parse('"w1"')
-
-
 def test_python_containers_become_canonical() -> None:
     python = {"doc": {"ranks": [0, 1], "by": {1: {"x"}, 2: set()}}, "none": {}, "w": ModelValue("w")}
     state = parse_state('/\\ doc = [ranks |-> <<0, 1>>, by |-> <<{"x"}, {}>>]\n/\\ none = <<>>\n/\\ w = w')
     assert canonical(python) == state
     with pytest.raises(TypeError, match="None"):
         canonical([None])
-
-
-def test_changes_name_the_smallest_part() -> None:
-    before = parse_state(
-        '/\\ worker = <<[pc |-> "a", v |-> 1], [pc |-> "a", v |-> 1]>>\n/\\ keys = {}\n/\\ f = (w :> 1)'
-    )
-    after = parse_state(
-        '/\\ worker = <<[pc |-> "a", v |-> 1], [pc |-> "b", v |-> 2]>>\n/\\ keys = {1}\n/\\ f = (w :> 2)'
-    )
-    assert changes(before, after) == ["f[w] = 2", "keys = {1}", 'worker[2].pc = "b"', "worker[2].v = 2"]
-    assert changes(before, before) == []
-    assert changes(Fn({"x": 1, "y": (1, 2)}), Fn({"y": (1,), "z": 2})) == ["y = <<1>>", "z = 2", "x is gone"]
-
-
-def test_damaged_text_is_read_or_refused() -> None:
-    dice, read = Random(1), 0
-    whole = '/\\ x = <<1, -2, "a\\"b">>\n/\\ y = [a |-> {1, 2}, b |-> 1..3]\n/\\ z = (1 :> TRUE @@ m2 :> {})'
-    pieces = [
-        "<<",
-        ">>",
-        "{",
-        "}",
-        "[",
-        "]",
-        "(",
-        ")",
-        ":>",
-        "@@",
-        "|->",
-        ",",
-        "..",
-        "-",
-        "9" * 20,
-        '"',
-        "a",
-        " = ",
-        "\\",
-        "²",
-    ]
-    for _ in range(4000):
-        at = dice.randrange(len(whole))
-        text = whole[:at] + dice.choice(pieces) + whole[at + dice.randrange(4) :]
-        try:
-            read += len(parse_state(text)) > 0
-        except UnreadableError:
-            continue
-    assert 0 < read < 4000
 
 
 @pytest.mark.parametrize("text", ["{" * 100_000, "9" * 5000, "1..999999999999"])

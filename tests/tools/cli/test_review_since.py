@@ -107,8 +107,6 @@ def review(clone, *edits, options=()):
     return process.returncode, json.loads(output), (clone / "out.md").read_text()
 
 
-
-
 def verdicts(report, kind):
     return {row["verdict"] for row in report["checks"] if row["part"] == kind}
 
@@ -133,8 +131,6 @@ def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(small_clon
     assert verdicts(report, "tests") == verdicts(report, "promises of the base") == {"holds"}
     assert any(row["what"] == "tests/small/test_unchanged.py::test_unchanged" for row in report["checks"])
     assert (code, report["unexecuted_lines"], report["reused"]) == (0, {}, 0)
-
-
 
 
 @pytest.mark.ci

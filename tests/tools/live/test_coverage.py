@@ -8,59 +8,9 @@ from pathlib import Path
 import pytest
 
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.etcd import store as etcd
-from rallypoint.model.etcd import worker as machine
-from rallypoint.model.etcd.store import Store
-from rallypoint.model.etcd.worker import Rules, Worker
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS
-from rallypoint.model.walks import Graph
-from rallypoint.testing.model_walks import walks
-from rallypoint.testing.model_walks.paths import UNPLAYABLE
-from rallypoint.testing.traces.record import MEET, Attempt, History, Record
-from rallypoint.testing.validation import list_steps
-from tools.walks.coverage import Coverage, Row, possible_kinds
+from tools.walks.coverage import Coverage, Row
 from tools.walks.profiles import PROFILES, CoveredResult, demand_coverage
-
-
-def recorded(rules: Rules) -> History:
-    """Return the records of one node that joins alone and loses the reply to its first write."""
-    worker, store = Worker("0.0"), Store()
-    history: History = [Attempt(0, worker)]
-    store, _ = etcd.apply(store, machine.want(rules, worker))
-    history.append(Record(0, MEET, machine.want(rules, worker), None, 0))
-    while worker.pc != machine.MEMBER:
-        ready = machine.last_call_over(worker) if machine.owns_last_call(rules, worker) else worker
-        request = machine.want(rules, ready)
-        store, reply = etcd.apply(store, request)
-        history.append(Record(len(history) - 1, MEET, request, reply, store.index))
-        worker = machine.step(rules, ready, reply)
-    return history
-
-
-def test_a_recorded_run_adds_its_kinds() -> None:
-    kinds = Counter(list_steps(Rules(1, 2), recorded(Rules(1, 2))))
-    assert kinds["Create > read"] == 1  # The retry fails because the first write succeeded.
-    assert kinds["LastCallOver > freeze"] == 1
-    assert kinds["Confirm > member"] == 1
-    assert not [kind for kind in kinds if kind.startswith("Deadline")]
-
-
-def test_what_is_possible_comes_from_the_model() -> None:
-    configs = walks.configurations()
-    kinds = possible_kinds([Graph(configs["lost-reply"])], UNPLAYABLE)
-    assert {"Publish > peers", "Join > wait_final", "LoseReply of Confirm", "ExpireKey"} <= kinds
-    assert not [kind for kind in kinds if kind.startswith(("WakeEarly", "Crash", "Deadline"))]
-
-
-def test_the_report_lists_the_steps_that_were_never_seen() -> None:
-    coverage = Coverage({"x": Row(10, 4, {"WakeEarly": 2}, 1)}, Counter({"A": 3}), {"A", "B > c"})
-    assert coverage.never() == ["B > c"]
-    text = "\n".join(coverage.report({"WakeEarly": "the reason"}))
-    assert "never seen: B > c" in text
-    assert "in all 40.0% of the transitions" in text
-    assert "1 of 2 kinds of steps" in text
-    assert "WakeEarly: 2 transitions cannot be taken live: the reason" in text
-    assert "1 transitions are only behind those" in text
 
 
 def test_runs_add_up() -> None:

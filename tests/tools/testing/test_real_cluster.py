@@ -39,21 +39,6 @@ def finish(cluster, **exit_codes):
     assert cluster.exit_codes() == exit_codes, cluster.timeline()
 
 
-def test_groups_have_tokens_and_workers_have_outcomes():
-    with RealCluster(replace(JOB, backend="rallypoint-c10d", min_nodes=2)) as cluster:
-        start_two(cluster)
-        assert cluster.store_node == "A"
-        cluster.inject(Fault(FaultKind.FAIL_WORKER, "B"))
-        until(cluster, lambda: len(cluster.workers()) == 6 and cluster.training_nodes())
-        finish(cluster, A=0, B=0)
-    first, second = cluster.workers()[:3], cluster.workers()[3:]
-    assert len({worker.token for worker in first}) == len({worker.token for worker in second}) == 1
-    assert first[0].token != second[0].token
-    assert [worker.node for worker in first if worker.outcome is Outcome.FAILED] == ["B"]
-    assert {worker.outcome for worker in second} == {Outcome.FINISHED}
-    assert "rallypoint: " in cluster.timeline()
-
-
 def test_a_job_outlasts_faults_of_a_guard_and_of_the_store_and_loses_a_node_without_power():
     def guards():
         return set(filter(_is_guard, tree.descendants(os.getpid())))

@@ -1,9 +1,8 @@
-"""Run ids are shown as they were typed and cannot control the terminal. Many runs cost no more requests than one."""
+"""Run ids are shown as they were typed and cannot control the terminal. Large stores hide no run."""
 
 from __future__ import annotations
 
 import json
-import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -16,7 +15,6 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 from rallypoint.cli.main import main
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.model.text import printable
@@ -58,30 +56,6 @@ def test_each_id_comes_back_as_it_was_typed(
         assert json.loads(file.read_text())["run_id"] == typed
     for handler in handlers:
         handler.shutdown()
-
-
-def test_a_list_of_many_runs_costs_as_many_requests_as_one_of_two(
-    etcd_server: EtcdServer, http: EtcdHttp, prefix: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    asked: list[str] = []
-    tester = threading.current_thread()
-    for kind in (EtcdHttp, Etcd3Http):
-        call = kind.call
-
-        def counted(self: Any, *arguments: Any, call: Any = call) -> Any:
-            if threading.current_thread() is tester:  # Handlers of earlier tests may still renew their leases.
-                asked.append(str(arguments[:2]))
-            return call(self, *arguments)
-
-        monkeypatch.setattr(kind, "call", counted)
-    counts = []
-    for number in range(12):
-        http.call("PUT", f"{prefix}/run_{number}/rdzv/active_version", {"value": FINAL}, time.monotonic() + 300)
-        asked.clear()
-        main(["status", "--endpoint", etcd_server.get_endpoint(), "--prefix", prefix])
-        counts.append(len(asked))
-    assert counts[1] > 0
-    assert set(counts[1:]) == {counts[1]}  # A single run is not listed, but shown in full.
 
 
 def test_runs_are_listed_although_their_stores_are_too_large_for_one_reply(

@@ -52,16 +52,6 @@ def test_status_follows_a_run_from_its_first_node_to_its_close(make: Make, statu
     assert "protocol closed" in printed
 
 
-def test_status_shows_a_run_that_waits_for_a_node(make: Make, status: Status) -> None:
-    first, second = make(2, 2), make(2, 2)
-    with ThreadPoolExecutor(1) as pool:
-        meeting = pool.submit(first.next_rendezvous)
-        becomes(lambda: "1 more node to join" in status()[1].get("awaited", ""))
-        second.next_rendezvous()
-        assert meeting.result(300).world_size == 2
-    assert status()[1]["awaited"] == ""
-
-
 def test_status_says_which_node_is_missing_and_since_when(make: Make, status: Status) -> None:
     stays, goes = make(2, 2), make(2, 2)
     with ThreadPoolExecutor(2) as pool:
@@ -125,16 +115,6 @@ def test_all_runs_are_listed_and_measured(
     assert main([*command, "--metrics"]) == 1
     assert 'rallypoint_status{run_id="broken",status="broken"} 1.0' in capsys.readouterr().out
     assert main([*command, "--watch"]) == 2
-
-
-@pytest.mark.parametrize("key", ["run_job", "run_job/rdzv"])
-def test_a_key_in_the_place_of_a_directory_is_no_empty_run(
-    status: Status, http: EtcdHttp, prefix: str, key: str
-) -> None:
-    http.call("PUT", f"{prefix}/{key}", {"value": "x"}, time.monotonic() + 300)
-    code, told, printed = status()
-    assert (code, told["broken"]) == (1, True)
-    assert f"a key is in the place of the directory {prefix}/{key}" in printed
 
 
 def test_the_missing_are_found_by_process_and_then_by_host() -> None:

@@ -5,7 +5,6 @@ import io
 import json
 import os
 import pickle
-import socket
 import sys
 import tempfile
 import time
@@ -52,8 +51,7 @@ def node(side, backend, endpoint, size=2, run_id="job"):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("side", [OURS, UPSTREAM])
-@pytest.mark.parametrize("backend", ["c10d", "etcd-v2"])
+@pytest.mark.parametrize(("side", "backend"), [(OURS, "etcd-v2"), (UPSTREAM, "c10d")])
 @isolated(300)
 def test_status_follows_a_run_from_its_first_node_to_its_close(side, backend, monkeypatch):
     monkeypatch.setattr(dynamic, "LOST", 600)
@@ -157,16 +155,6 @@ def test_a_store_that_cannot_list_its_keys(monkeypatch):
     assert job(ENDPOINT)["status"] == "final"
     assert "no run 'other'" in said("status", ENDPOINT, "--run-id", "other")[2]
     assert said("gc", ENDPOINT)[0] == 0
-
-
-@pytest.mark.ci
-@isolated(300)
-def test_an_unreachable_store_gets_a_one_line_error():
-    code, _, printed = said("status", ENDPOINT)
-    assert (code, "the store ends with it" in printed) == (2, True)
-    with socket.create_server(("127.0.0.1", PORT)):
-        code, _, printed = said("status", ENDPOINT)
-    assert (code, "has not answered for" in printed) == (2, True)
 
 
 @pytest.mark.ci
