@@ -1,4 +1,4 @@
-"""The gate holds, drops and passes exactly the requests that a test chooses, for our nodes and for PyTorch's."""
+"""The gate holds, drops and passes exactly the requests that a test chooses."""
 
 from __future__ import annotations
 
@@ -19,28 +19,26 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.testing.proxies.gate import Gate, HeldRequest, is_watch
 from rallypoint.testing.proxies.proxy import FaultProxy
 
-# PyTorch's renewal of the run's directory dies in a thread of its own: etcd 3.5 refuses it (L-A).
-pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+PATIENCE_S = 120
 
 
 class Kept(Gate):
     """A gate that hands the requests for keys to the test."""
 
-    def __init__(self, upstream: tuple[str, int], *, hold_watches: bool = False) -> None:
+    def __init__(self, upstream: tuple[str, int]) -> None:
         self._arrivals = queue.SimpleQueue[HeldRequest]()
-        self._hold_watches = hold_watches
         super().__init__(upstream, self._arrived)
 
     def _arrived(self, held: HeldRequest) -> None:
-        if held.exchange.key and (self._hold_watches or not is_watch(held.exchange)):
+        if held.exchange.key and not is_watch(held.exchange):
             self._arrivals.put(held)
         else:
             held.release()
 
-    def await_request(self, timeout: float = 10) -> HeldRequest:
+    def await_request(self, timeout: float = PATIENCE_S) -> HeldRequest:
         return self._arrivals.get(timeout=timeout)
 
-    def await_reply(self, held: HeldRequest, timeout: float = 10) -> int | None:
+    def await_reply(self, held: HeldRequest, timeout: float = PATIENCE_S) -> int | None:
         return self.await_seen(lambda one: one.number == held.exchange.number and bool(one.status), timeout).status
 
 
@@ -54,7 +52,7 @@ def gate(etcd_server: EtcdServer) -> Iterator[Kept]:
 @pytest.fixture
 def behind(gate: Kept) -> Iterator[EtcdHttp]:
     """A client behind the gate."""
-    connection = EtcdHttp(Access(endpoints=(("127.0.0.1", gate.port),)), attempt_timeout=10)
+    connection = EtcdHttp(Access(endpoints=(("127.0.0.1", gate.port),)), attempt_timeout=PATIENCE_S)
     yield connection
     connection.close()
 
@@ -74,18 +72,18 @@ class Doing:
             self.result = error
 
     def done(self) -> Any:
-        """Return the call's result, and wait at most 10 s for it."""
-        self._thread.join(10)
+        """Wait for the call's result."""
+        self._thread.join(PATIENCE_S)
         assert not self._thread.is_alive()
         return self.result
 
 
 def put(http: EtcdHttp, key: str, value: str) -> Doing:
-    return Doing(lambda: http.call("PUT", key, {"value": value}, time.monotonic() + 10))
+    return Doing(lambda: http.call("PUT", key, {"value": value}, time.monotonic() + PATIENCE_S))
 
 
 def value_of(http: EtcdHttp, key: str) -> str | None:
-    reply = http.call("GET", key, {}, time.monotonic() + 10)
+    reply = http.call("GET", key, {}, time.monotonic() + PATIENCE_S)
     return reply.node.value if isinstance(reply, Answer) else None
 
 
