@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections import Counter
 from itertools import pairwise
 
@@ -10,7 +11,7 @@ import pytest
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd.rules import Rules, upstream
 from rallypoint.model.etcd.system import Budget, Config, State
-from rallypoint.model.explorer import Code, Explorer
+from rallypoint.model.explorer import Code, Explorer, Interner
 from rallypoint.model.walks import wander
 from rallypoint.spec.etcd import INVARIANTS
 
@@ -83,6 +84,29 @@ def test_more_values_than_fit_end_the_search(monkeypatch: pytest.MonkeyPatch) ->
     found = Explorer(THREE).explore()
     assert not found.complete
     assert found.states > 1
+
+
+def test_more_values_than_fit_are_an_error() -> None:
+    numbers: Interner[str] = Interner(highest=1)
+    assert [numbers.number(text) for text in ("a", "b", "a")] == [0, 1, 0]
+    with pytest.raises(MemoryError, match=r"\bstr\b"):
+        numbers.number("c")
+
+
+@pytest.mark.parametrize("was_on", [True, False])
+def test_a_search_restores_the_garbage_collector(was_on: bool) -> None:
+    def broken(config: Config, state: State) -> bool:
+        assert not gc.isenabled()
+        raise RuntimeError("a check that fails")
+
+    before = gc.isenabled()
+    (gc.enable if was_on else gc.disable)()
+    try:
+        with pytest.raises(RuntimeError, match="a check that fails"):
+            Explorer(FAILING).explore({"": broken})
+        assert gc.isenabled() == was_on
+    finally:
+        (gc.enable if before else gc.disable)()
 
 
 def test_a_walk_is_a_run_from_the_start_to_the_violation() -> None:

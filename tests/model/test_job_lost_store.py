@@ -180,3 +180,9 @@ def test_a_reused_port_is_found_without_its_rule(revert, situation, monkeypatch)
     assert search(THREE_NODES, known_ports_are_avoided, start) is None
     revert(monkeypatch)
     assert search(THREE_NODES, known_ports_are_avoided, start) is not None
+
+
+@pytest.mark.parametrize("revert", [leave_lost_ports_to_rank_0, tell_stores_apart_by_job_id])
+def test_the_earlier_rules_were_enough_for_a_late_survivor(revert, monkeypatch):
+    revert(monkeypatch)
+    assert search(THREE_NODES, known_ports_are_avoided, lose_the_store(*LATE_SURVIVOR)) is None

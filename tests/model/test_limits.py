@@ -17,6 +17,12 @@ def test_the_relation_holds(contract):
     given(**contract.arguments)(contract.check)()
 
 
+def test_a_broken_relation_is_found(monkeypatch):
+    monkeypatch.setattr(limit_contracts, "roll_call_delay_s", lambda rank, nodes: 1000)
+    with pytest.raises(AssertionError):
+        limit_contracts.every_member_calls_the_roll_within_the_grace_period.try_cases(5, seed=0)
+
+
 def test_the_manual_has_the_limits_and_phases_of_today():
     """``python -m tools.diagrams`` updates both."""
     assert (DEFAULT_LIMITS.outage_s, DEFAULT_LIMITS.last_call_s) == (

@@ -18,6 +18,7 @@ from rallypoint.spec.sources import ROOT
 from rallypoint.testing.traces import files
 from rallypoint.testing.traces.protocols import of
 from rallypoint.tla.tools import trace
+from rallypoint.tla.tools.constants import Constants
 from rallypoint.tla.tools.manifest import load_manifest, select
 from rallypoint.tla.tools.output import TlcResult
 from tools import defaults, pins
@@ -148,6 +149,15 @@ def test_a_stored_trace_has_the_default_of_a_new_constant_and_lacks_a_new_rule(d
     del opening["rules"]["keep_alive_ttl"]
     with pytest.raises(ValueError, match="keep_alive_ttl: this field is missing"):
         files._opened(opening)
+
+
+def test_a_field_without_a_default_needs_a_value():
+    @dataclass
+    class Config:
+        batch_size: int
+
+    with pytest.raises(UnusableError, match="BatchSize has no value"):
+        Constants(Config).build(Config, {})
 
 
 def test_a_failure_of_tlc_names_the_constant_without_a_value():

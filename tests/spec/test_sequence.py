@@ -59,3 +59,7 @@ def test_any_text_is_well_formed_and_long_text_is_wrapped() -> None:
     width, height = (float(long.get(name, "")) for name in ("width", "height"))
     places = [(float(text.get("x", "")), float(text.get("y", ""))) for text in long.iter(SVG + "text")]
     assert all(0 <= x < width and 0 <= y < height for x, y in places)
+
+
+def test_an_empty_run_has_a_diagram() -> None:
+    assert texts(drawn(), "lane") == ["store", "the document"]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import pytest
+from tlc_graphs import state_graph
 from toys import job
 
+from rallypoint.tla.tools.graph import Graph
 from rallypoint.tla.tools.output import TlcResult
 from rallypoint.tla.tools.tlc import Job, run_all
 
@@ -35,3 +37,19 @@ def runs() -> Mapping[str, TlcResult]:
     jobs = _jobs()
     names = list(jobs)
     return {names[index]: result for index, result in run_all(list(jobs.values()), parallel=2)}
+
+
+@pytest.fixture(scope="session")
+def dumped() -> Callable[[str], Graph]:
+    """Return a function that gives TLC's state graph of the toy specification. Each graph is computed once."""
+    graphs: dict[str, Graph] = {}
+
+    def graph(checked: str) -> Graph:
+        if checked not in graphs:
+            result, found = state_graph(job("FairSpec", checked))
+            assert found is not None, result
+            assert found.edges.total() == result.edges or "CONSTRAINT" in checked
+            graphs[checked] = found
+        return graphs[checked]
+
+    return graph

@@ -6,6 +6,7 @@ import json
 import re
 import shutil
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ from samples import slow_except
 
 from rallypoint.cli.main import main
 from rallypoint.tla import SPEC_DIR, find_files
-from rallypoint.tla.tools.editor import module_name
+from rallypoint.tla.tools.editor import files, module_name
 from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.toolchain import find_jar, find_java
 
@@ -61,6 +62,25 @@ def test_the_simulation_runs_in_plain_tlc(folder: Path) -> None:
     assert len(re.findall(r'^"(?:no )?round, faults ', said, re.M)) == 5
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("name", ["lost-reply", pytest.param("v3-lost-reply", marks=pytest.mark.slow)])
+def test_impossible_bounds_are_refused(name: str, folder: Path) -> None:
+    [config] = [config for config in CONFIGS.values() if config.name == name]
+    for file, text in files(replace(config, constants={**config.constants, "Min": 3})).items():
+        (folder / file).write_text(text)
+    assert re.search(r"Assumption line \d+, .* is false", tlc(folder, module_name(config)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("replaced", "said"), [({}, "Assumption line .* is false"), ({"Leavin": "StartOver"}, "Error: .*Leavin")]
+)
+def test_a_forgotten_or_mistyped_replacement_is_refused(replaced: dict[str, str], said: str, folder: Path) -> None:
+    for file, text in files(replace(CONFIGS["MCMixed"], replaced=replaced)).items():
+        (folder / file).write_text(text)
+    assert re.search(said, tlc(folder, "MCMixed"))
+
+
 # --- "Change it and see" in tla/README.md -----------------------------------------------------------------------------
 
 
@@ -77,11 +97,29 @@ def check_copy(folder: Path, name: str, *options: str) -> tuple[int, str | None]
 
 
 @pytest.mark.slow
-def test_rank_0_for_all_violates_RankUnique(tmp_path: Path) -> None:
-    assert main(["tlc", "dynamic-crash", "--write", str(tmp_path)]) == 0
-    edit(tmp_path / "Dynamic.tla", "!.rank = RankOf(d, x.id)", "!.rank = 0")
-    edit(tmp_path / "MCDynamicCrash.cfg", " AnswersAreTrue", "")  # A false rank 0 can first give a wrong answer.
-    assert check_copy(tmp_path, "dynamic-crash") == (1, "RankUnique")
+@pytest.mark.parametrize(
+    ("name", "module", "old", "new"),
+    [
+        ("dynamic-crash", "Dynamic", "!.rank = RankOf(d, x.id)", "!.rank = 0"),
+        pytest.param(
+            "dynamic-crash",
+            "Dynamic",
+            "Cardinality({other \\in Inside(d) : Before(other, id)})",
+            "0",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            "lost-reply", "Rendezvous", "!.world = d.size,", "!.world = d.size, !.rank = 0,", marks=pytest.mark.slow
+        ),
+        pytest.param("v3-lost-reply", "Rendezvous3", "PlaceOf(d.members, x.id) - 1", "0", marks=pytest.mark.slow),
+    ],
+)
+def test_rank_0_for_all_violates_RankUnique(name: str, module: str, old: str, new: str, tmp_path: Path) -> None:
+    assert main(["tlc", name, "--write", str(tmp_path)]) == 0
+    edit(tmp_path / f"{module}.tla", old, new)
+    # A false rank 0 can give a wrong answer before there are two.
+    edit(tmp_path / f"MC{name.title().replace('-', '')}.cfg", " AnswersAreTrue", "")
+    assert check_copy(tmp_path, name) == (1, "RankUnique")
 
 
 @pytest.mark.slow

@@ -5,8 +5,10 @@ import json
 import pytest
 from samples import slow_except
 
+from rallypoint.cli.doctor import probes
 from rallypoint.cli.main import main
 from rallypoint.tla import SPEC_DIR, find_file, find_files
+from rallypoint.tla.tools import lazy_functions
 from rallypoint.tla.tools.lazy_functions import find_hazards
 from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.modules import sources
@@ -75,6 +77,18 @@ def test_a_lazy_function_is_followed_through_replacements_variables_instances_an
     assert found == [(f"Inner.tla, line {line}", "Outer.tla, line 5") for line in (4, 6)]
 
 
+@pytest.mark.slow
+def test_a_function_on_an_interval_is_lazy_while_it_is_applied(tmp_path):
+    (tmp_path / "Mine.tla").write_text(
+        "---- MODULE Mine ----\nEXTENDS Integers, TLC\nVARIABLES first, second\n"
+        "Copies(n) == LET f == [[k \\in 1 .. n |-> 0] EXCEPT ![1] = (1 :> 0)] IN <<<<f, [f EXCEPT ![2] = 7]>>>>\n"
+        "Init == \\E both \\in {Copies(2)[1]} : first = both[1] /\\ second = both[2]\n"
+        "Next == UNCHANGED <<first, second>>\nWrong == 2 \\notin DOMAIN second\n====\n"
+    )
+    assert run(Job(tmp_path, "Mine", CFG, coverage=False)).verdict == "holds"
+    assert find_hazards(tmp_path / "Mine.tla") == [("Mine.tla, line 4", "Mine.tla, line 4")]
+
+
 def outermost_modules():
     """Return the modules that no other one uses, and so cover all but the proofs and the generated MC files."""
     names = {file.stem for file in find_files("*.tla") if "Proof" not in file.stem}
@@ -91,10 +105,21 @@ def test_our_modules_have_no_hazard(module):
     assert list(map(str, find_hazards(find_file(f"{module}.tla"), "".join(cfgs)))) == []
 
 
-def test_the_command_warns_if_its_tlc_has_the_bug(tmp_path, capsys):
+@pytest.mark.parametrize(
+    ("has_bug", "is_warned"),
+    [(lazy_functions.has_bug, True), pytest.param(lambda: False, False, marks=pytest.mark.slow)],
+)
+def test_the_command_warns_if_its_tlc_has_the_bug(has_bug, is_warned, tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(lazy_functions, "has_bug", has_bug)
     write(tmp_path, LAZY["subsets"])
     assert main(["tlc", "Mine", "--spec-dir", str(tmp_path), "--json", str(tmp_path / "result.json")]) == 0
     said = " ".join(capsys.readouterr().out.split())
-    assert "warning: Mine.tla, line 5: this EXCEPT" in said
-    assert "TLA2TOOLS_JAR" in said
-    assert json.loads((tmp_path / "result.json").read_text())["warnings"]
+    assert ("warning: Mine.tla, line 5: this EXCEPT" in said) == ("TLA2TOOLS_JAR" in said) == is_warned
+    assert bool(json.loads((tmp_path / "result.json").read_text())["warnings"]) == is_warned
+
+
+def test_doctor_tries_the_bug(monkeypatch):
+    """An enumerated domain does not trigger the bug, so it imitates a TLC in which the bug is fixed."""
+    assert "has the bug" in probes.tlc_bug().found
+    monkeypatch.setattr(lazy_functions, "_TRIAL", lazy_functions._TRIAL.replace("SUBSET {1}", "{{}, {1}}"))
+    assert "does not have the bug" in probes.tlc_bug().found

@@ -12,7 +12,8 @@ from random_actions import ALL_TEMPLATES, INT, Constant, Problem, draw_problems
 pytest.importorskip("rallypoint.tla.tools.prover.solver", reason="not checked: no usable z3", exc_type=ImportError)
 from prover_comparison import compare, write_for_prover
 
-from rallypoint.tla.tools.prover import actions, expressions, syntax
+from rallypoint.tla.tools.prover import actions, expressions, functions, sets, syntax, values
+from rallypoint.tla.tools.prover.terms import ZERO
 
 pytestmark = pytest.mark.ci
 
@@ -68,3 +69,25 @@ def test_the_laws_of_sums_and_numberings_admit_what_TLC_evaluates(tmp_path: Path
     problems = [problem(law, S=frozenset(s), T=frozenset(t)) for law in LAWS for s, t in pairs]
     found = compare(tmp_path, problems, [None])
     assert (found.wrong, found.unsupported) == ([], 0)
+
+
+@pytest.mark.slow
+def test_a_wrong_law_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sets, "plus", lambda one, other: ZERO)
+    assert compare(tmp_path, [problem(LAWS[-1], S=frozenset({1}), T=frozenset({2}))], [None]).wrong
+
+
+PLANTED_BUGS = {
+    "SubSeq forgets its sequence": (functions, "undefined", lambda *parts: values.undefined(*parts[-2:]), "SubSeq"),
+    "a function captures the key of another": (values.Function, "apart_from", lambda self, value: self, "EXCEPT ![k"),
+}
+"""Each has an attribute, its replacement, and a text that selects the actions on which the bug can show."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", PLANTED_BUGS)
+def test_the_sample_of_the_slow_suite_finds_a_bug(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bug: str) -> None:
+    owner, name, replacement, text = PLANTED_BUGS[bug]
+    monkeypatch.setattr(owner, name, replacement)
+    samples = ([one for one in draw_problems(PER_SEED, seed) if text in one.action] for seed in SEEDS)
+    assert any(compare(tmp_path, sample).wrong for sample in samples)

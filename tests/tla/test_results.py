@@ -14,8 +14,9 @@ from tlc_graphs import state_graph
 from rallypoint.cli.shared import spaces
 from rallypoint.spec.protocols import MODELLED, PROTOCOLS
 from rallypoint.spec.sources import ROOT
-from rallypoint.tla.tools.graph import compare
+from rallypoint.tla.tools.graph import RESULTS, Graph, compare
 from rallypoint.tla.tools.manifest import changed, load_manifest, select
+from rallypoint.tla.tools.values import State, canonical
 from tools.review.compared_results import find_uncompared
 
 SPACES = {
@@ -64,6 +65,47 @@ def test_a_wrong_result_of_the_model_is_found(mistake, monkeypatch):
     right = getattr(module, name)
     monkeypatch.setattr(module, name, lambda *arguments: spoil(right(*arguments)))
     assert named in compare(graph, spaces.graph(config_of(protocol))).splitlines()[0]
+
+
+WRONG_IN_TLA = [
+    ("etcd", "HasRoom", "Wrong(x) == store.doc.size + 1 < MaxOf(x)", "num_nodes_waiting"),
+    ("etcd3", "ShouldAbortWait", "Wrong(x) == FALSE", "should_abort_wait"),
+    ("dynamic", "IsRoundOver", "Wrong(x) == Told(x)", "is_round_over"),
+    ("etcd", "IsLeftBehind", "Wrong(x) == Stale(x) \\/ CountWaiting(store.doc) > 0", "shutdown_closes"),
+    ("etcd3", "IsLeftBehind", "Wrong(x) == IsRoundOver(x)", "shutdown_closes"),
+    ("dynamic", "ShutdownCloses", "Wrong(x, v) == TRUE", "shutdown_closes"),
+    ("register", "OnRead", "Wrong(x, result) == Ended(x, result, store.modified)", "result"),
+    ("store", "Returned", "Wrong(x) == 7", "result"),
+]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("mistake", slow_except(WRONG_IN_TLA, WRONG_IN_TLA[0]), ids=lambda it: f"{it[0]} {it[1]}")
+def test_a_wrong_result_in_tla_is_found(mistake):
+    protocol, replaced, wrong, named = mistake
+    config = config_of(protocol)
+    module = f"---- MODULE Planted ----\nEXTENDS {config.module}\n{wrong}\n====\n"
+    job = replace(config, replaced={replaced: "Wrong"}).job(checking=False)
+    result, graph = state_graph(replace(job, module="Planted", generated={"Planted": module}))
+    assert graph is not None, result
+    assert named in compare(graph, spaces.graph(config)).splitlines()[0]
+
+
+def counting(*results):
+    states = [State({"n": number}) for number in range(len(results))]
+    graph = Graph.from_edges(states[:1], zip(states, ["Up"] * len(states), states[1:], strict=False))
+    return replace(graph, results=dict(zip(states, map(canonical, results), strict=True)))
+
+
+def test_the_nearest_difference_is_shown_with_both_values_and_its_path():
+    lines = compare(counting({"f": 0}, {"f": 1}, {"f": 2}), counting({"f": 0}, {"f": 7}, {"f": 8})).splitlines()
+    assert f"TLC has {RESULTS}.f = 1, and model has {RESULTS}.f = 7" in lines[0]
+    assert "2 of 3 states" in lines[1]
+    assert lines[-1].endswith("1. Up: n = 1")
+
+
+def test_results_that_only_one_side_defines_are_a_difference():
+    assert compare(counting((), ()), counting({"f": 0}, {"f": 0})) == f"Only model defines {RESULTS}"
 
 
 @pytest.mark.parametrize("protocol", MODELLED, ids=lambda protocol: protocol.name)

@@ -40,6 +40,15 @@ def test_cvc5_confirms_most_of_a_proof_and_refutes_nothing(name, tmp_path):
 
 
 @pytest.mark.slow
+def test_what_cvc5_gives_up_is_proved_by_z3_alone(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(second_solver, "EFFORT", 1)
+    code, found = prove(tmp_path, "meeting")
+    assert (code, found["verdict"]) == (0, "holds")
+    assert found["need_a_solver"] - found["proved_by_both"] == len(found["not_proved_by_cvc5"]) > 0
+    assert "proved by z3 alone" in " ".join(capsys.readouterr().out.split())
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("effort", [1, 10_000])
 def test_cvc5_proves_nothing_false_when_it_runs_out_of_steps(effort, monkeypatch):
     """A step of Meeting can end in a state that satisfies the invariant."""

@@ -11,6 +11,7 @@ from tlc_graphs import state_graph
 
 from rallypoint.cli.shared import spaces
 from rallypoint.model.etcd.rules import HARDENING
+from rallypoint.model.etcd3 import system as system3
 from rallypoint.model.explorer import Explorer
 from rallypoint.spec import etcd3
 from rallypoint.spec.protocols import of_module
@@ -99,6 +100,16 @@ def test_both_sides_have_the_same_graph(module, least, sides):
     for config, graph, _ in sides(module):
         difference = compare(graph, spaces.graph(replace(config, specification="Spec")))
         assert not difference, f"{config.name}: {difference}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rule", ["unchanged_only", "closed_checked", "tended"])
+def test_a_rule_that_only_the_model_lacks_is_found(rule, sides):
+    rules = [other for other in system3.machine.SWITCHES if other != rule]
+    planted = (
+        (graph, replace(it, constants={**it.constants, "Rules": rules})) for it, graph, _ in sides("Rendezvous3")
+    )
+    assert any(compare(graph, spaces.graph(config)) for graph, config in planted)
 
 
 def agreed(module, sides):

@@ -67,6 +67,16 @@ def test_a_stored_manifest_needs_no_new_constant(suffix, commit, tmp_path):
         assert set(declared(config.source())) <= given, config.name
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["manifest_handover.toml", "manifest_lifetime.toml"])
+def test_the_configurations_of_a_stored_manifest_keep_their_verdicts(name, tmp_path):
+    configs = [config for config in stored_configurations(name, "7b3a603", tmp_path) if config.time != "long"]
+    results = {config.name: tlc.run(replace(config.job(), coverage=False)) for config in configs}
+    assert {name: result.verdict for name, result in results.items()} == {
+        config.name: config.expected.verdict for config in configs
+    }
+
+
 @pytest.fixture
 def stored_modules():
     """The folder that ``rallypoint tlc --write`` has given to a user."""
@@ -93,3 +103,10 @@ def test_a_new_constant_needs_only_a_default_in_the_model(tmp_path, monkeypatch)
     monkeypatch.setattr(STORE.twin, "CONSTANTS", Constants(make_dataclass("Rules", [("unit", int, 7)])))
     entry = next(it for it in load_manifest() if it.module == "Store")
     assert "CONSTANT Unit = 7" in replace(entry, spec_dir=tmp_path).job().cfg
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("name", slow_except(["lost-reply", "lost-reply-upstream"], "lost-reply-upstream"))
+def test_a_stored_copy_of_the_modules_keeps_its_verdicts(stored_modules, name):
+    [config] = select_in(stored_modules, load_manifest(), [name], [])
+    assert config.surprises(tlc.run(replace(config.job(), coverage=False))) == []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,9 @@ from toys import SPECS
 
 from rallypoint.cli import tlc as command
 from rallypoint.cli.main import main
+from rallypoint.tla.tools.editor import module_name
 from rallypoint.tla.tools.manifest import load_manifest
+from rallypoint.tla.tools.toolchain import find_jar, find_java
 
 
 @pytest.fixture
@@ -65,11 +68,40 @@ def test_surprises_and_failures_are_explained(manifest: Path, capsys: pytest.Cap
     assert "harness failed" in printed
 
 
+@pytest.mark.ci
+def test_a_named_configuration_shows_its_counterexample(manifest: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["tlc", "two-is-reached", "bigger"]) == 0
+    printed = capsys.readouterr().out
+    assert "two-is-reached: BelowTwo is violated" in printed
+    assert "last.by = 1" in printed
+    assert "bigger: this configuration does not use these actions: Never" in printed
+    [bigger] = [config for config in load_manifest(manifest) if config.name == "bigger"]
+    assert f"bigger: invariants checked (holds): {bigger.invariants[0]}" in printed
+    assert "two-is-reached: invariants checked" not in printed
+    assert "not checked" not in printed
+
+
 def test_the_configurations_are_listed(manifest: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["tlc", "--list"]) == 0
     printed = capsys.readouterr().out
     assert "BelowTwo violated in 2 steps" in printed
     assert "The counter wraps, and stays in range." in printed
+
+
+def test_the_configurations_are_listed_as_json(manifest: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    report = manifest.with_name("list.json")
+    assert main(["tlc", "--list", "--json", str(report)]) == 0
+    listed = json.loads(report.read_text())["configurations"]
+    assert [it["name"] for it in listed] == ["holds", "two-is-reached", "leaves-max", "bigger"]
+    assert listed[0]["expected"] == {
+        "verdict": "holds",
+        "property": None,
+        "steps": None,
+        "states": 9,
+        "edges": 27,
+        "depth": 5,
+    }
+    assert (listed[3]["class"], listed[3]["constants"]["Max"]) == ("long", 50)
 
 
 @pytest.mark.ci
@@ -147,3 +179,28 @@ def test_constants_can_be_set_on_the_command_line(
     assert "violated, or not finished: two-is-reached" in capsys.readouterr().out
     for wrong in (("--set", "Max=1"), ("two-is-reached", "--set", "Mox=1"), ("--write", str(tmp_path))):
         assert main(["tlc", *wrong]) == 2
+
+
+@pytest.mark.slow
+def test_a_configuration_runs_in_any_tlc(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """TLC needs no option. It reports no deadlock at the end of a run, and finds the manifest's counts."""
+    names = ("lost-reply-upstream", "v3-lost-reply", "lost-reply-live")
+    configs = {config.name: config for config in load_manifest()}
+    folder = tmp_path / "new" / "specs"
+    assert main(["tlc", *names, "--write", str(folder)]) == 0
+    told = capsys.readouterr().out
+    for name in names:
+        module = module_name(configs[name])
+        assert f"tla2tools.jar {module}.tla" in told
+        java, jar = str(find_java().path), str(find_jar().path)
+        command = [java, "-XX:TieredStopAtLevel=1", "-jar", jar, f"{module}.tla"]
+        said = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=120, check=False).stdout
+        if configs[name].expected.verdict == "violated":
+            assert f"Invariant {configs[name].expected.property} is violated" in said
+            continue
+        assert "No error has been found" in said, said
+        assert f"{configs[name].counts.states} distinct states found" in said
+    edited = folder / "Rendezvous.tla"
+    edited.write_text(edited.read_text() + "mine\n")
+    assert main(["tlc", "lost-reply", "--write", str(folder)]) == 0
+    assert edited.read_text().endswith("mine\n")

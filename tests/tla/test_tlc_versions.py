@@ -10,6 +10,7 @@ import pytest
 from test_output import judged
 from toys import job
 
+from rallypoint.cli.doctor import probes
 from rallypoint.cli.shared import spaces
 from rallypoint.tla.tools.graph import Graph, compare, read_dot
 from rallypoint.tla.tools.manifest import load_manifest
@@ -80,6 +81,22 @@ exec "{find_java().path}" "$@"
     assert (tmp_path / "esc.txt").read_text() == "NO_STATISTICS\n"
 
 
+def test_attributes_that_no_version_has_yet_are_ignored(tmp_path):
+    lines = [
+        "strict digraph DiskGraph {",
+        "ranksep=0.5;",
+        'graph [fontname="serif"]',
+        '1 [id=a,label="x = 1",style="rounded,filled"];',
+        '2 [tooltip="label=x, style = filled",label="x = 2",penwidth=1.5];',
+        r'1 -> 2 [weight=2,label="Up(\"a\")",color="black"];',
+        '2 -> 2 [color="grey",style="dashed"];',
+        "}",
+    ]
+    (tmp_path / "graph.dot").write_text("\n".join(lines))
+    one, two = Fn({"x": 1}), Fn({"x": 2})
+    assert read_dot(tmp_path / "graph.dot") == Graph.from_edges([one], [(one, "Up", two)])
+
+
 def test_the_files_that_a_newer_tlc_generates_are_removed(tmp_path, monkeypatch):
     """That TLC writes a module with the counterexample. This stand-in for Java does only that, and prints where."""
     java, folder = tmp_path / "java", tmp_path / "spec"
@@ -92,6 +109,12 @@ def test_the_files_that_a_newer_tlc_generates_are_removed(tmp_path, monkeypatch)
     run(Job(folder, "Picks", ""))
     assert not Path((tmp_path / "made").read_text().strip()).parent.exists()
     assert [file.name for file in folder.iterdir()] == ["Picks.tla"]
+
+
+def test_doctor_names_the_version_if_there_is_a_java_to_ask(tmp_path, monkeypatch):
+    assert re.match(r"TLC \d+\.\d+", probes.jar().found)
+    monkeypatch.setenv("JAVA", str(tmp_path / "none"))
+    assert probes.jar().found.startswith("TLC of unknown version, sha256 ")
 
 
 def test_liveness_is_checked_with_one_worker():

@@ -32,6 +32,12 @@ def test_the_embedded_parts_are_found() -> None:
     assert jar.path.is_file()
 
 
+def test_java_by_environment_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    embedded = find_java()
+    monkeypatch.setenv("JAVA", str(embedded.path))
+    assert find_java() == toolchain.Java(embedded.path, "environment JAVA", embedded.version)
+
+
 def test_a_relative_java_is_a_file_here_and_not_one_on_path(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
@@ -96,6 +102,12 @@ def test_a_custom_jar_needs_its_hash(monkeypatch: pytest.MonkeyPatch, tmp_path: 
         find_jar()
     monkeypatch.setenv("TLA2TOOLS_SHA256", f" {sha256.upper()}\n")
     assert find_jar() == toolchain.Jar(own, "environment TLA2TOOLS_JAR", sha256)
+
+
+def test_the_pinned_jar_may_be_anywhere(monkeypatch: pytest.MonkeyPatch) -> None:
+    embedded = find_jar()
+    monkeypatch.setenv("TLA2TOOLS_JAR", str(embedded.path))
+    assert find_jar() == toolchain.Jar(embedded.path, "environment TLA2TOOLS_JAR", PINNED_SHA256)
 
 
 def test_a_missing_jar_gives_a_one_line_error(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -76,3 +76,11 @@ def test_only_invariants_that_cannot_be_false_are_reported_as_such(planted_probl
 
 def test_a_property_that_no_configuration_checks_is_reported(planted_problems):
     assert any(problem.startswith("EventuallyReturns is checked by no configuration") for problem in planted_problems)
+
+
+@pytest.mark.slow
+def test_a_crash_alone_makes_no_node_late_and_our_nodes_raise_no_exception():
+    [untold] = select(load_manifest(), ["untold"])
+    said = "\n".join(check(PROTOCOLS[0], [replace(untold, invariants=("NoFatalRace",))]).problems)
+    assert any(line.startswith("EventuallyTold is never") and "Trying(w[k])" in line for line in said.splitlines())
+    assert "NoFatalRace cannot be false in Rendezvous.tla" in said

@@ -20,6 +20,8 @@ from rallypoint.testing.processes.network import isolated
 BENCHMARKS = Path(__file__).resolve().parents[3] / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
 
+import agents  # noqa: E402
+import machine  # noqa: E402
 import report  # noqa: E402
 import scale  # noqa: E402
 import training  # noqa: E402
@@ -55,6 +57,13 @@ def test_a_measurement_is_stored_and_resumed(tmp_path: Path) -> None:
     assert old == kept
     assert [(one.backend, one.problem) for one in (c10d, etcd3)] == [(OUR_C10D.name, ""), (OUR_ETCD3.name, "")]
     assert min(c10d.values["rendezvous_s"], etcd3.values["rendezvous_s"]) > 0
+
+
+@pytest.mark.ci
+@isolated(200)
+def test_the_heartbeats_of_idle_agents_are_counted() -> None:
+    machine.IDLE_S = 3
+    assert agents.idle_agents(dataclasses.replace(OUR_C10D, conf="keep_alive_interval=1"), 2)["idle_kb_s"] > 0
 
 
 @pytest.mark.parametrize(("exit_codes", "problem"), [({}, "not in 1 s"), ({"A": 1}, "the job fails")])
@@ -115,6 +124,15 @@ def test_on_a_real_model_the_time_lost_counts_the_steps_since_the_checkpoint() -
     assert loss(*((2 * step + 25, step) for step in range(21, 33))) == (25, 2, 10)
 
 
+def test_each_second_of_a_delay_is_in_one_of_its_parts() -> None:
+    with mock.patch.dict(os.environ):  # The import sets variables for torch.
+        import time_lost
+
+    notes = [training.Note("A", 1, *step) for step in [(60, 30), (70, 31), (74, 32), (76, 33)]]
+    parts = time_lost.split_loss(notes, attempts=[(60, 61), (65, 68), (64, 69)], step_s=2)
+    assert parts == {"interrupted_s": 1, "handover_s": 4, "first_step_s": 3, "later_steps_s": 2}
+
+
 def test_a_cell_hides_neither_failed_nor_missing_runs() -> None:
     def cell(*records: Record) -> str:
         return report.cell(Results({}, {}, records=list(records)), report.planned(KILL, OUR_C10D))
@@ -125,6 +143,13 @@ def test_a_cell_hides_neither_failed_nor_missing_runs() -> None:
     assert cell(stalled) == "not in 60 s"
     assert cell(record(seconds=1)) == "1.0; only 1 of 3 faults"
     assert cell() == "not measured"
+
+
+def test_a_run_replaces_only_its_predecessor() -> None:
+    other = dataclasses.replace(record(seconds=7), part="other")
+    results = Results({}, {}, records=[other, record(0, seconds=1), record(1, seconds=2)])
+    results.add([record(0, seconds=3)])
+    assert results.records == [other, record(0, seconds=3)]
 
 
 @pytest.mark.parametrize("change", [{"commit": "another"}, {"cpu": "faster"}])
@@ -160,6 +185,14 @@ def test_the_documentation_shows_the_stored_figures() -> None:
     for page in pages:
         assert report.fill(page, texts) == page, advice
     assert sorted(name for page in pages for _, name in report.REGION.findall(page)) == sorted(texts)
+
+
+def test_only_the_marked_regions_of_a_page_are_written() -> None:
+    page = "before\n<!-- figures: a -->\n{}<!-- end of figures -->\nafter\n"
+    for old in ("", "old\n"):
+        assert report.fill(page.format(old), {"a": r"new \1"}) == page.format("\nnew \\1\n\n")
+    with pytest.raises(LookupError, match="no figures with the name a"):
+        report.fill(page.format(""), {})
 
 
 def test_a_stored_result_file_opens_and_none_of_its_figures_is_shown() -> None:

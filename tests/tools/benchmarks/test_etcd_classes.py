@@ -2,6 +2,8 @@
 
 import subprocess
 import sys
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -10,6 +12,7 @@ BENCHMARKS = Path(__file__).resolve().parents[3] / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
 
 import etcd_report  # noqa: E402
+from distant_server import DistantServer  # noqa: E402
 from etcd_report import DISTANT, FIRST, NEXT, OURS, OURS_V3, PYTORCH  # noqa: E402
 from results import Record, Results  # noqa: E402
 
@@ -26,6 +29,22 @@ def test_a_failed_run_is_in_the_table_and_its_size_is_not_the_headline() -> None
     assert "| 2 | 4,000 (3,000–5,000) | 1,000 | 7 | 7 |" in etcd_report.rounds_table(results, FIRST)
     assert "| 8 | 9,000; one run; wrong ranks | 2,000 | 7 | 7 |" in etcd_report.rounds_table(results, FIRST)
     assert etcd_report.headline(results, "{size}: {ours} and {theirs}") == "2: 1.0 and 4.0"
+
+
+def test_only_sequential_requests_count_as_round_trips(etcd_server) -> None:
+    def ask(*lines: HTTPConnection) -> int:
+        before = distant.round_trips.value
+        for line in lines:
+            line.request("GET", "/version")
+        for line in lines:
+            line.getresponse().read()
+        return distant.round_trips.value - before
+
+    with closing(DistantServer(etcd_server.get_port(), 0.2)) as distant, ExitStack() as stack:
+        lines = [stack.enter_context(closing(HTTPConnection("127.0.0.1", distant.port, 10))) for _ in range(3)]
+        assert ask(lines[0]) == 2, "the connection, and the request"
+        ask(*lines)
+        assert (ask(*lines), ask(lines[0]) + ask(lines[1])) == (1, 2)
 
 
 @pytest.mark.slow

@@ -14,6 +14,12 @@ pytest.importorskip("rallypoint.tla.tools.prover.solver", reason="not checked: n
 from rallypoint.tla.tools import proof
 
 
+@pytest.mark.ci
+def test_the_process_of_a_proof_does_not_import_torch():
+    code = "import sys, rallypoint.cli.check.formal, rallypoint.tla.tools.proof; sys.exit('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], timeout=100, check=False).returncode == 0
+
+
 @pytest.mark.parametrize("verdict", ["violated", "not checked"])
 def test_one_obligation_without_a_proof_decides_the_row(monkeypatch, verdict):
     obligations = [proof.Obligation("Join", "Types", "holds"), proof.Obligation("Wait", "RankUnique", verdict)]

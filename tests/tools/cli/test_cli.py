@@ -166,6 +166,22 @@ def test_a_sub_command_that_cannot_be_loaded_is_one_line(tmp_path: Path, error: 
 
 
 @pytest.mark.ci
+def test_hypothesis_leaves_nothing_where_the_command_was_given(tmp_path: Path) -> None:
+    code = "import click\nfrom hypothesis import given, settings, strategies as st"
+    code += "\nrun = settings(database=None)(given(st.integers())(lambda _: None))"  # as our live runs are
+    ran = subprocess.run(
+        added_command(tmp_path, f"{code}\ncommand = click.command()(lambda: run())"),
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert (ran.returncode, without_progress(ran.stderr)) == (0, "")
+    assert not (tmp_path / ".hypothesis").exists()
+
+
+@pytest.mark.ci
 def test_an_interruption_is_not_hidden_by_what_fails_in_the_clean_up(tmp_path: Path) -> None:
     code = "def run():\n  try:\n    try: interrupted()\n    finally: raise ValueError\n  except ValueError: return 1"
     interrupted = "def interrupted():\n  os.kill(os.getpid(), 2)\n  time.sleep(9)"
@@ -200,11 +216,14 @@ def test_a_dash_is_the_standard_output(shell: Shell, capsys: pytest.CaptureFixtu
     assert not (shell.folder / "-").exists()
 
 
-def test_a_full_disk_gives_a_one_line_error(shell: Shell) -> None:
-    environment = {**os.environ, "TMPDIR": str(shell.folder / "tmp"), MARK: shell.mark}
+@pytest.mark.parametrize("arguments", [["--help"], ["doctor", "--endpoint", "localhost:1"]])
+@pytest.mark.ci
+def test_a_full_disk_gives_a_one_line_error(shell: Shell, arguments: list[str]) -> None:
+    more = without_torch(shell)
+    environment = {**os.environ, **more, "TMPDIR": str(shell.folder / "tmp"), MARK: shell.mark}
     with open("/dev/full", "w") as full:
         ran = subprocess.run(
-            [COMMAND, "--help"],
+            [COMMAND, *arguments],
             env=environment,
             stdout=full,
             stderr=subprocess.PIPE,
@@ -294,6 +313,15 @@ def test_doctor_recognizes_a_server_with_tls_and_one_that_hangs(
 
 
 @pytest.mark.slow
+def test_doctor_reports_an_unreachable_server_as_missing(shell: Shell, dead_ports: tuple[int, int]) -> None:
+    code, found = doctor(shell, "--endpoint", f"127.0.0.1:{dead_ports[0]}", **without_torch(shell))
+    assert code == 2
+    assert found["endpoint"]["verdict"] == "missing"
+    assert "refused" in found["endpoint"]["found"]
+    assert found["endpoint API"]["verdict"] == "not checked"
+
+
+@pytest.mark.slow
 def test_doctor_says_which_apis_a_server_has(shell: Shell) -> None:
     for enable_v2, more, told in (
         (True, (), "v2 and v3: all backends work"),
@@ -326,6 +354,17 @@ def test_doctor_says_what_is_wrong_with_each_thing_that_the_user_named(shell: Sh
     assert found["etcd v2 API"] == {**found["etcd v2 API"], "verdict": "not checked", "found": "needs: etcd binary"}
     assert found["torch"]["verdict"] == "missing"
     assert found["python-etcd"]["verdict"] == "ok"
+
+
+@pytest.mark.slow
+def test_doctor_reports_an_embedded_etcd_that_has_no_v2_api(shell: Shell) -> None:
+    drop = 'for a; do shift; [ "$a" = --enable-v2 ] || set -- "$@" "$a"; done'
+    named = script(shell.folder / "etcd", f'{drop}; exec "{find_etcd().path}" "$@"')
+    code, found = doctor(shell, TORCHELASTIC_ETCD_BINARY_PATH=named, **without_torch(shell))
+    assert code == 1
+    assert found["etcd binary"]["verdict"] == "ok"
+    assert found["etcd v2 API"]["verdict"] == "broken"
+    assert "--enable-v2" in found["etcd v2 API"]["todo"]
 
 
 def without_torch(shell: Shell) -> dict[str, str]:

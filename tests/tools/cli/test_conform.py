@@ -17,14 +17,17 @@ from rallypoint.cli.conform import command as conform
 from rallypoint.cli.conform.child import OURS, PACKAGE, UPSTREAM
 from rallypoint.cli.conform.npu import Npu
 from rallypoint.cli.conform.run import (
+    Difference,
     Run,
     _start_child,
     judged,
     running,
 )
 from rallypoint.cli.conform.tests import API, ENVIRONMENT, TEST_BUG, Failure, TestFile, find_tests, reason_of
+from rallypoint.cli.conform.words import Words
 from rallypoint.cli.doctor import patches
 from rallypoint.cli.main import main
+from rallypoint.cli.shared.facts import facts
 from rallypoint.defects.stage import wait_until
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
@@ -143,6 +146,28 @@ def test_the_record_tells_each_test_apart(
     assert "\x1b" not in printed + text + report.read_text()
     said = printed.splitlines()
     assert said.count("etcd_mixed_test：环境问题：端口：无法绑定（test_never）") == 1, "one line for both sides"
+
+
+def test_a_difference_is_described_in_both_languages() -> None:
+    one = Difference("a.B.test", OURS, False, "ok", "error")
+    assert Words("en").difference(one) == "a.B.test: ok on rallypoint's modules, error on PyTorch's"
+    assert Words("zh").difference(one) == "a.B.test：在 rallypoint 的模块上通过，在 PyTorch 的模块上错误"
+    assert Words("en").difference(one._replace(by_npu=True)).endswith("ok with torch_npu, error without")
+
+
+def test_an_import_error_is_described_in_the_chosen_language_and_without_paths() -> None:
+    error = "ImportError: cannot import name '_x' from 'm' (/home/somebody/m.py)"
+    odd = judged(EMPTY, [{"kind": "unloadable", "error": error, "causes": "", "trace": ""}], "").odd
+    assert odd is not None
+    assert Words("zh").reason(odd.text).endswith("不存在 (ImportError: cannot import name '_x' from 'm')")
+
+
+def test_a_separately_installed_torch_npu_is_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "torch_npu").mkdir()
+    (tmp_path / "torch_npu" / "__init__.py").touch()
+    (tmp_path / "torch_npu-2.9.0.dist-info").mkdir()
+    monkeypatch.setenv("RALLYPOINT_NPU", str(tmp_path))
+    assert facts()["torch-npu"] == "2.9.0"
 
 
 def test_the_tests_are_found_from_a_checkout_or_from_their_folder(tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ import pytest
 from rallypoint.cli.main import main
 from rallypoint.cli.shared import spaces
 from rallypoint.spec.etcd import INVARIANTS
+from rallypoint.tla.tools.manifest import load_manifest
 
 FAILING, HOLDING, REGISTER = "closing-upstream", "crash", "register-lost-reply-upstream"
 
@@ -34,6 +35,14 @@ def test_the_diagram_shows_every_step_of_a_counterexample(
     assert lane in texts
     told = [text.partition(": ")[2] or text for text in texts]
     assert [row["action"] for row in rows] == [text for text in told if text in {row["action"] for row in rows}]
+
+
+def test_faults_are_marked_and_choices_are_not(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    marked = {}
+    for name in (REGISTER, FAILING):
+        explore(capsys, name, "--svg", tmp_path / "run.svg")
+        marked[name] = re.findall(r'class="action fault"[^>]*>([^<]*)<', (tmp_path / "run.svg").read_text())
+    assert marked == {REGISTER: ["client 0: LoseReply"], FAILING: []}
 
 
 def test_the_graph_has_every_state_and_every_edge(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
@@ -126,6 +135,23 @@ def test_an_expected_violation_is_shown_and_still_found_with_an_overridden_const
     assert f"{violated} violated in" in explore(capsys, name, "--set", "N=2", code=1)
 
 
+def test_the_diagram_of_a_fair_graph_has_the_fair_steps(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    report, graph = tmp_path / "report.json", tmp_path / "graph.dot"
+    explore(capsys, "dead-participant", "--dot", graph, "--json", report)
+    (found,) = json.loads(report.read_text())["configurations"]
+    assert graph.read_text().count(" -> ") == found["edges"]
+
+
 def test_walks_that_miss_a_known_violation_say_so(capsys: pytest.CaptureFixture[str]) -> None:
     assert "missed the known violation" in explore(capsys, REGISTER, "--random", "1", "--depth", "1")
     assert "OwnWriteIsSuccess says: " in explore(capsys, REGISTER, "--random", "100")
+
+
+def test_the_protocol_says_whose_rules_a_configuration_follows() -> None:
+    configs = {config.name: config for config in load_manifest()}
+    for whose, names in {
+        "ours": (HOLDING, "v3-lost-reply", "register-vanished"),
+        "PyTorch's": (FAILING, REGISTER, "dynamic-crash-upstream"),
+        "PyTorch's and ours": ("mixed-lost-run", "dynamic-mixed"),
+    }.items():
+        assert {spaces.Model(configs[name]).whose() for name in names} == {whose}

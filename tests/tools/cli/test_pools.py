@@ -93,6 +93,12 @@ def test_the_death_of_a_fork_is_noticed_while_its_own_child_holds_the_pipe():
         list(compute_in_forks(die, [0], 1))
 
 
+def test_a_fork_that_dies_of_a_signal_without_a_name_is_reported():
+    number = signal.SIGRTMIN + 1
+    with pytest.raises(NoResultError, match=f"signal {number}"):
+        list(compute_in_forks(signal.raise_signal, [number], 1))
+
+
 def test_an_interrupted_fork_is_reported_without_a_traceback():
     [(_, error)] = run_in_forks(signal.raise_signal, [signal.SIGINT], 1)
     assert isinstance(error, ChildError)
@@ -123,6 +129,17 @@ def simulating(folder):
             yield process, forks_of(process.pid)
         finally:
             process.kill()
+
+
+@pytest.mark.parametrize(
+    ("send", "number"), [(os.killpg, signal.SIGTERM), pytest.param(os.kill, signal.SIGINT, marks=pytest.mark.slow)]
+)
+def test_simulate_ends_on_a_signal(send, number, tmp_path):
+    with simulating(tmp_path) as (process, _):
+        send(process.pid, number)
+        _, stderr = process.communicate(timeout=TIMEOUT_S)
+    assert process.returncode == 128 + number
+    assert "Traceback" not in stderr
 
 
 def test_simulate_says_that_one_of_its_processes_has_died(tmp_path):

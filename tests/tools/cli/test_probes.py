@@ -15,7 +15,8 @@ from urllib.request import urlopen
 import pytest
 
 from rallypoint.cli.doctor import probes, servers
-from rallypoint.cli.doctor.conditions import Finding, Probe, Verdict, examine, run
+from rallypoint.cli.doctor.command import absent_features
+from rallypoint.cli.doctor.conditions import Condition, Finding, Probe, Verdict, examine, run
 from rallypoint.impl.etcd_server import EtcdServer, find_etcd
 from rallypoint.testing.processes.child import wait_until
 
@@ -42,6 +43,11 @@ def hanging(pid_file: str) -> Finding:
 
 def missing() -> Finding:
     return Finding(Verdict.MISSING, "not there", "get one")
+
+
+@pytest.mark.ci
+def test_a_finding_comes_back_whole() -> None:
+    assert run(Probe("healthy", healthy)) == Finding(Verdict.OK, "fine — ünïcode", "")
 
 
 @pytest.mark.ci
@@ -93,6 +99,17 @@ def test_what_needs_an_unmet_condition_is_not_checked() -> None:
     assert not any(condition.met for condition in found.values())
 
 
+def test_an_optional_feature_is_one_line_only_if_no_part_of_it_is_installed() -> None:
+    def lines(*verdicts: Verdict) -> list[str]:
+        parts = [Condition("part", verdict, "", "", "NPU workers on real devices", 0) for verdict in verdicts]
+        return list(absent_features(parts).values())
+
+    [line] = lines(Verdict.ABSENT, Verdict.NOT_CHECKED, Verdict.ABSENT)
+    assert line.startswith("optional, not installed: Ascend NPUs → install ")
+    assert lines(Verdict.OK, Verdict.ABSENT) == lines(Verdict.BROKEN, Verdict.ABSENT) == []
+    assert lines(Verdict.NOT_CHECKED) == []
+
+
 @pytest.mark.ci
 def test_a_missing_optional_dependency_is_no_failure() -> None:
     (condition,) = examine([Probe("npu", missing, only_for="NPU workers")])
@@ -118,6 +135,11 @@ def test_another_package_named_etcd_is_not_python_etcd(modules: Path) -> None:
     finding = run(probe("python-etcd"))
     assert finding.verdict is Verdict.BROKEN
     assert str(modules / "etcd.py") in finding.found
+
+
+def test_no_module_etcd_is_missing(modules: Path) -> None:
+    (modules / "etcd.py").write_text("raise ModuleNotFoundError('gone', name='etcd')\n")
+    assert run(probe("python-etcd")) == Finding(Verdict.MISSING, "no module etcd", "pip install python-etcd")
 
 
 def test_a_urllib3_that_python_etcd_cannot_use_is_found(modules: Path) -> None:
@@ -178,6 +200,13 @@ def not_a_library(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LD_LIBRARY_PATH", str(folder))
 
 
+def test_a_cann_library_that_cannot_be_loaded_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    not_a_library(tmp_path, monkeypatch)
+    finding = run(probe("CANN"))
+    assert finding.verdict is Verdict.BROKEN
+    assert "libascendcl.so" in finding.found
+
+
 def test_an_unwritable_temporary_directory_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Path, "write_bytes", refuse_to_write)
     assert probes.temporary_directory().verdict is Verdict.BROKEN
@@ -185,6 +214,14 @@ def test_an_unwritable_temporary_directory_is_reported(monkeypatch: pytest.Monke
 
 def refuse_to_write(path: Path, data: bytes) -> int:
     raise OSError(28, "No space left on device")
+
+
+def test_a_localhost_that_cannot_be_bound_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    outside = [(2, 1, 6, "", ("192.0.2.1", 0))]
+    monkeypatch.setattr("socket.getaddrinfo", lambda *_, **__: outside)
+    finding = probes.localhost_port()
+    assert finding.verdict is Verdict.BROKEN
+    assert finding.found.startswith("192.0.2.1: ")
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from torch.distributed.elastic.rendezvous.etcd_store import EtcdStore
 from rallypoint.cli.main import main
 from rallypoint.cli.review import evidence
 from rallypoint.cli.review import main as review
+from rallypoint.cli.shared.spaces import left_to_tlc
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec import clauses, sources
@@ -55,6 +56,10 @@ def test_every_name_in_every_clause_exists() -> None:
     assert code == 0, [line for line in shown.splitlines() if "not found" in line]
 
 
+def test_the_table_gives_most_of_its_width_to_the_statements() -> None:
+    assert "If the reply to `set_state` is lost after etcd has applied the write," in run()[1]
+
+
 def test_without_a_run_nothing_holds() -> None:
     code, shown = run("D-ROUND", "H-CLEAN", "--fail-on-gaps")
     assert code == 1
@@ -71,6 +76,16 @@ def test_each_property_of_each_protocol_is_asked_for_by_a_clause() -> None:
         if not name.startswith(("Never", "TypeOK", "Implements"))
     }
     assert checked - asked == set()
+
+
+def test_the_searches_of_ci_can_show_every_property() -> None:
+    """Otherwise the gate at the end of CI could not pass."""
+    manifest = [config for config in MANIFEST if config.time != "long" and not left_to_tlc(config)]
+    expected = {
+        config.name: evidence.Space(1, frozenset(filter(None, [config.expected.property]))) for config in manifest
+    }
+    reviewed = [evidence.review(clause, MANIFEST, None, expected) for clause in clauses.load_clauses()]
+    assert {item.clause.id: item.evidence.unsearched for item in reviewed if item.evidence.unsearched} == {}
 
 
 @pytest.mark.parametrize(
@@ -92,20 +107,18 @@ def test_a_clause_with_properties_must_name_their_model() -> None:
 def test_a_name_that_does_not_exist_is_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     broken = tmp_path / "clauses.toml"
     text = clauses.CLAUSES.read_text(encoding="utf-8")
-    planted = {
-        "model/etcd/worker.py:_become_member": "model/etcd/worker.py:_nett",
-        '"RankUnique"': '"RankUnik"',
-        "_in_a_job_of_fixed_size": "_in_a_job_of_fixed_sice",
-        '"L-W"': '"L-ZZ"',
-    }
-    for right, wrong in planted.items():
-        text = text.replace(right, wrong)
-    broken.write_text(text, encoding="utf-8")
-    monkeypatch.setattr(clauses.load_clauses, "__defaults__", (broken,))
-    code, shown = run()
-    missing = [line for line in shown.splitlines() if "not found" in line]
-    assert code == 1
-    assert all(any(wrong.strip('"') in line for line in missing) for wrong in planted.values())
+    for planted in (
+        ("model/etcd/worker.py:_become_member", "model/etcd/worker.py:_nett"),
+        ('"RankUnique"', '"RankUnik"'),
+        ("_in_a_job_of_fixed_size", "_in_a_job_of_fixed_sice"),
+        ('"L-W"', '"L-ZZ"'),
+    ):
+        assert planted[0] in text
+        broken.write_text(text.replace(*planted), encoding="utf-8")
+        monkeypatch.setattr(clauses.load_clauses, "__defaults__", (broken,))
+        code, shown = run()
+        assert code == 1
+        assert "not found" in shown
 
 
 def test_a_clause_that_nothing_shows_is_a_gap() -> None:
@@ -209,10 +222,33 @@ def test_tests_of_the_last_run_count(tmp_path: Path, two: str, gap: int) -> None
     assert counts == {"passed": 1 - gap, "failed": gap, "silent": 2}
 
 
+@pytest.mark.ci
+def test_the_last_run_is_read_by_itself(tmp_path: Path) -> None:
+    assert "tests: not checked" in run("H-CLEAN")[1]
+    last = tmp_path / "last"
+    last.mkdir()
+    (last / "tests.xml").write_text(RESULTS.format(two=""))
+    assert main(["explore", "lost-reply", "--json", str(last / "explored.json")]) == 0
+    shown = run("H-CLEAN", "FinalAllConfirmed")[1]
+    assert "1 passed, 0 failed" in shown
+    assert "searches: 1 results from today's sources" in shown
+    assert "holds in 1 spaces" in shown
+
+
 def test_a_clause_is_found_by_its_property(tmp_path: Path) -> None:
     shown = run("FinalAllConfirmed")[1]
     assert "H-CONFIRMED" in shown
     assert "H-RANKS" not in shown
+
+
+@pytest.mark.parametrize("code", ["worker.reenter", "model/etcd/worker.py: reenter", "model/etcd/worker.py:reenter"])
+def test_code_is_found_as_the_specification_spells_it(code: str) -> None:
+    name = "model/etcd/worker.py:reenter"
+    known = {clause.id for clause in clauses.load_clauses() if name in clause.code}
+    assert known
+    shown = run("--code", code)[1]
+    assert all(one in shown for one in known)
+    assert ("D-RESTARTS" in shown) == (code == "worker.reenter"), "only a path names the protocol"
 
 
 def test_each_source_of_a_clause_exists() -> None:

@@ -206,6 +206,26 @@ def test_twins_find_each_other(function, operator):
     assert twins_of(find(operator))[0] == find(function)
 
 
+@pytest.mark.parametrize(
+    "reference",
+    [
+        "model/etcd/worker.py:addressed",
+        "model/etcd/document.py:FINAL",
+        "model/etcd3/document.py:freeze",
+        "model/etcd3/system.py:told",
+        "spec/etcd.py:_counted",
+        "model/dynamic/batch.py:_place_of",
+        "model/dynamic/variants.py:without",
+        "model/dynamic/worker.py:_rejoin",
+        "model/agent/job/inquiries.py:fail",
+        "model/agent/job/machine/state.py:perform",
+        "model/agent/job/planning.py:_refused",
+    ],
+)
+def test_a_definition_is_not_paired_with_an_operator_that_is_only_spelled_alike(reference):
+    assert twins_of(find(reference)) == []
+
+
 def edited(reference, old="", new=""):
     """Return a change that has replaced the text ``old`` by ``new``, which the definition has today."""
     after = find(reference)
@@ -228,3 +248,11 @@ def test_changes_that_are_not_twins_do_not_stand_side_by_side():
 def test_changed_twins_are_shown_once():
     (block,) = shown(edited("model/etcd/worker.py:_start_over"), edited("tla/Rendezvous.tla:Enter"))
     assert block == SideBySide([Listing("_start_over", "")], [Listing("Enter", "")])
+
+
+def test_a_changed_case_stands_beside_the_function_of_its_state():
+    (block,) = shown(edited("tla/Rendezvous.tla:Want", "Final(x.seen)", "Frozen(x.seen)"))
+    assert [listing.title.split()[0] for listing in block.left] == [
+        "model/etcd/requests.py:freeze",
+        "model/etcd/worker.py:want",
+    ]

@@ -10,6 +10,7 @@ from rallypoint.model.errors import UnusableError
 from rallypoint.spec.clauses import definitions_in
 from rallypoint.spec.protocols import JOB, PROTOCOLS, REGISTER
 from rallypoint.tla.tools.manifest import load_manifest, select
+from tools import tla_configurations
 from tools.review import changes, generated, graphs, proofs, quick_tests, traces
 from tools.review.impact import find_impacts
 from tools.review.plan import make_plan
@@ -75,6 +76,18 @@ def test_each_edited_entry_goes_to_tlc_however_many_there_are():
     assert names(plan_for(old=old).for_tlc) == names(failing)
 
 
+def test_a_variant_goes_to_tlc_when_an_operator_that_it_needs_is_gone():
+    config = next(it for it in reversed(MANIFEST) if it.module == "JobVariants" and it.time != "long")
+    name = next(iter(config.replaced))
+    assert config in plan_for(replace(change_of("tla/agent/Job.tla", name), after=None)).for_tlc
+
+
+def test_a_branch_that_only_a_violation_takes_goes_to_tlc():
+    reading = (name for name, found in definitions_in("tla/agent/Job.tla").items() if "UnguardedBlocks" in found.uses)
+    name = next(name for name in reading if name.isidentifier() and name != "UnguardedBlocks")
+    assert "job-unguarded-block" in names(plan_for(change_of("tla/agent/Job.tla", name)).for_tlc)
+
+
 def test_an_edited_entry_that_is_too_long_does_not_pass():
     [config] = select(MANIFEST, ["three-faults"])
     manifest, results = edited(config.name, constants={**config.constants, "Crashes": 9}), Results()
@@ -136,3 +149,8 @@ def test_a_changed_test_runs_or_is_not_checked(tmp_path, monkeypatch):
         with quick_tests.testing([quick_tests.Batch([test], quick_tests.AS_IN_CI, named=True, required=True)], results):
             pass
         assert [(row.what, row.verdict) for row in results.rows] == [(test, verdict)]
+
+
+def test_each_generated_cfg_file_counts_as_generated():
+    files = {f"tla/{name}" for name in tla_configurations.generated()}
+    assert generated.generated_among(files, MANIFEST) == files

@@ -115,6 +115,13 @@ def check(folder, old, *edits, new=None, python=()):
     ("edits", "new"),
     [
         pytest.param([EXCUSED], WITHOUT_ATOMIC, id="excused"),
+        pytest.param(
+            [("Register", TOLD, "")],
+            replace(WITHOUT_ATOMIC, invariants=("TypeOK",)),
+            id="deleted",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param([], with_values(WITHOUT_ATOMIC, Vanishings=0), id="smaller bound", marks=pytest.mark.slow),
         pytest.param([], DELAYED, id="deleted configuration"),
     ],
 )
@@ -139,8 +146,22 @@ def test_a_new_configuration_must_keep_the_old_promises(tmp_path, edits, invaria
     assert (verdicts, "`twice`" in weakening.reason) == ({"VanishedIsTold": "violated"}, True)
 
 
+@pytest.mark.ci
+def test_what_the_base_violates_in_a_new_configuration_was_not_promised(tmp_path):
+    rules = [rule for rule in TWICE.constants["Rules"] if rule != "vanished_is_absent"]
+    new = [WITHOUT_ATOMIC, replace(with_values(TWICE, Rules=rules), invariants=("TypeOK",))]
+    assert check(tmp_path, [WITHOUT_ATOMIC], NO_RULE_AT_TWO, new=new)[1] == []
+
+
 def test_promises_that_stay_the_same_are_left_to_the_regular_checks(tmp_path):
     assert check(tmp_path, [VANISHED], NO_RULE) == ({}, [])
+
+
+@pytest.mark.ci
+def test_a_reworded_formula_holds(tmp_path):
+    reworded = ("Register", TOLD, 'VanishedIsTold == ~\\E i \\in Slots : c[i].result = "error"')
+    other_steps = ("Register", "\\/ Arrive\n    \\/ Vanish", "\\/ Vanish\n    \\/ Arrive")
+    assert check(tmp_path, [VANISHED], reworded, other_steps) == ({"VanishedIsTold": "holds"}, [])
 
 
 @pytest.mark.ci
@@ -170,6 +191,14 @@ def test_stronger_fairness_hides_no_endless_call(tmp_path):
 def test_an_invariant_that_allows_more_of_a_counterexample_is_weaker(tmp_path):
     verdicts, _ = check(tmp_path, [WITHOUT_ATOMIC, *select(MANIFEST, ["register-vanished-upstream"])], EXCUSED)
     assert verdicts == {"VanishedIsTold": "violated"}
+
+
+@pytest.mark.ci
+def test_an_action_property_that_allows_more_of_a_counterexample_is_weaker(tmp_path):
+    formula = definitions_in("tla/Rendezvous3.tla")["RoundStays"].text
+    any_write = ("Rendezvous3", formula, formula.replace("]_vars", " \\/ store' # store]_vars"))
+    verdicts, _ = check(tmp_path, select(MANIFEST, ["v3-crash", "v3-late-deletion"]), any_write)
+    assert verdicts == {"RoundStays": "violated"}
 
 
 @pytest.mark.ci

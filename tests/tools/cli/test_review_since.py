@@ -18,7 +18,8 @@ from rallypoint.spec.definitions import parse_definitions
 from rallypoint.spec.protocols import JOB, MODELLED, PROTOCOLS
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools.manifest import load_manifest
-from tools.review import changes, execution, graphs, impact, pairs, plan, traces
+from tools.review import changes, document, execution, graphs, impact, pairs, plan, since, traces
+from tools.review.report import to_blocks
 from tools.review.results import Results
 
 FORGET_TOKEN_IN_PYTHON = ("model/register/operation.py", "UNKNOWN, client.token)", "UNKNOWN, None)")
@@ -107,6 +108,10 @@ def review(clone, *edits, options=()):
     return process.returncode, json.loads(output), (clone / "out.md").read_text()
 
 
+def outcome(row):
+    return row["part"], row["what"], row["verdict"]
+
+
 def verdicts(report, kind):
     return {row["verdict"] for row in report["checks"] if row["part"] == kind}
 
@@ -131,6 +136,30 @@ def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(small_clon
     assert verdicts(report, "tests") == verdicts(report, "promises of the base") == {"holds"}
     assert any(row["what"] == "tests/small/test_unchanged.py::test_unchanged" for row in report["checks"])
     assert (code, report["unexecuted_lines"], report["reused"]) == (0, {}, 0)
+
+    (small_clone / "out.md").unlink()
+    code, again, _ = review(small_clone, options=["--accept", "VanishedIsTold"])
+    assert (code, again["graphs"], again["reused"] > 0) == (0, report["graphs"], True)
+    assert sorted(map(outcome, again["checks"])) == sorted(map(outcome, report["checks"]))
+
+
+@pytest.mark.ci
+def test_a_failure_is_printed_with_its_message_and_ends_the_tests(small_clone):
+    (small_clone / "tests/small/test_a.py").write_text(
+        "import pathlib, time\n"
+        "def test_fails(): assert False, 'the rank is taken'\n"
+        "def test_waits(): time.sleep(600); pathlib.Path('waited').touch()\n"
+    )
+    (small_clone / "model/new.py").write_text("RANK = 1\n")
+    with start_review(small_clone) as process:
+        try:
+            failure = next(line for line in process.stderr if "violated" in line)
+        finally:
+            process.terminate()
+        process.communicate(timeout=60)
+    assert "tests/small/test_a.py::test_fails" in failure
+    assert "the rank is taken" in failure
+    assert not (small_clone / "waited").exists()
 
 
 @pytest.mark.ci
@@ -171,6 +200,13 @@ def test_a_new_clause_is_on_the_first_screen_with_its_verdict(small_clone):
     assert (code, report["edited_clauses"], verdicts(report, "edited clauses")) == (0, ["H-NEW"], {"holds"})
     assert "A node keeps its rank." in screen
     assert "make sure that they state this sentence" in screen
+
+
+@pytest.mark.slow
+def test_the_searches_alone_check_a_model_and_its_constants(small_clone):
+    constant = ("model/training/handover/system.py", "import annotations\n", "import annotations\nX = 1\n")
+    code, report, _ = review(small_clone, constant)
+    assert (code, report["unexecuted_lines"]) == (0, {})
 
 
 def unexecuted_lines(folder, monkeypatch, diff):
@@ -261,9 +297,24 @@ def test_a_step_that_only_the_model_has_changed_fails_although_it_breaks_no_prop
     assert "violated" in verdicts(report, "TLC = model")
 
 
+@pytest.mark.slow
+def test_a_specification_that_admits_too_many_nodes_fails_without_waiting_for_the_proof(clone):
+    code, report, _ = review(clone, ("tla/Rendezvous.tla", "MaxOf(x) - x.seen.size)]", "MaxOf(x))]"))
+    assert code == 1
+    assert any(row["part"] == "TLC" and "WorldBounds violated" in row["detail"] for row in report["checks"])
+    assert not verdicts(report, "proof")
+
+
 def one_more_crash(end_of_about, time=""):
     entry = f'{end_of_about}"\n{time}constants = {{ Crashes = '
     return "tla/manifest.toml", entry + "1 }", entry + "2 }"
+
+
+@pytest.mark.slow
+def test_the_advice_for_a_long_configuration_renews_its_numbers_too(clone):
+    code, _, markdown = review(clone, one_more_crash("entries are removed.", 'time = "long"\n'))
+    assert code == 1
+    assert "If the new sizes are intended, `python -m tools.generate --long` writes" in markdown
 
 
 @pytest.mark.slow
@@ -284,6 +335,15 @@ def test_the_trace_of_a_review_holds_for_the_unchanged_code(protocol):
     results = Results()
     traces.validate_trace(protocol, results)
     assert [(row.verdict, row.detail) for row in results.rows] == [("holds", "")]
+
+
+@pytest.mark.slow
+def test_a_weakened_invariant_fails_with_the_run_that_it_lets_through(clone):
+    formula = definitions_in("tla/Register.tla")["VanishedIsTold"].text
+    code, report, markdown = review(clone, ("tla/Register.tla", formula, "VanishedIsTold == store = store"))
+    assert (code, report["changes"][0]["clauses"]) == (1, ["B-TOKEN"])
+    assert "violated: promises of the base, `VanishedIsTold`" in markdown
+    assert "This run breaks the base revision's `VanishedIsTold`" in markdown.partition("Changed definitions: reg")[0]
 
 
 @pytest.mark.slow
@@ -340,6 +400,27 @@ def test_a_change_of_a_driver_runs_the_tests_of_its_clause(clone):
 def test_an_unknown_revision_is_one_line(revision, capsys):
     assert main(["review", f"--since={revision}"]) == 2
     assert len(capsys.readouterr().err.splitlines()) == 1
+
+
+def test_a_revision_with_the_modules_in_other_folders_is_one_line(monkeypatch, capsys):
+    def unpack(commit, folder):
+        shutil.copytree(ROOT / "tla/agent", folder / "tla")
+        shutil.copytree(ROOT / "spec", folder / "spec")
+
+    monkeypatch.setattr(since, "unpack", unpack)
+    monkeypatch.setattr(since, "find_base", lambda revision: "a" * 40)
+    monkeypatch.setattr(since, "changed_files", lambda commit: [])
+    assert main(["review", "--since", "v0.6.0"]) == 2
+    [line] = capsys.readouterr().err.splitlines()
+    assert "tla/Job.tla, which is now tla/agent/Job.tla" in line
+
+
+def test_each_changed_number_of_states_is_on_the_first_screen_however_large():
+    old = [config for config in load_manifest() if config.module == "Rendezvous3" and config.counts.states]
+    new = [replace(config, counts=replace(config.counts, states=config.counts.states + 1)) for config in old]
+    review = since.ChangeReview("a" * 40, [], [], impact.find_impacts([], new, old), {}, [], Results())
+    screen = "\n".join(document.to_markdown(to_blocks(review)).splitlines()[:10])
+    assert all(f"`{it.name}` {it.counts.states:,} -> {it.counts.states + 1:,}" in screen for it in old)
 
 
 def test_the_command_says_that_it_needs_a_clone(monkeypatch, capsys):

@@ -1,13 +1,14 @@
 """The benchmark of live mutants draws from a fixed population, and skips only examples that a mutant cannot change."""
 
 import json
+import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 from live_code import LiveCode
-from live_runs import run_in_forks
+from live_runs import Verdict, run_in_forks
 
 ROOT = Path(__file__).parents[3]
 SOURCE = '''
@@ -60,6 +61,11 @@ def test_a_mutant_changes_a_call_exactly_if_the_call_reaches_its_probe(code, arg
     result, reached = call(None)
     for mutant, probe in code.probes.items():
         assert (call(mutant)[0] != result) == (probe in reached), mutant.name
+
+
+@pytest.mark.parametrize(("number", "verdict"), [(signal.SIGPROF, Verdict.HUNG), (signal.SIGKILL, Verdict.CRASHED)])
+def test_a_fork_that_dies_has_a_verdict_of_its_own(number, verdict):
+    assert in_fork(lambda _: signal.raise_signal(number)).verdict is verdict
 
 
 @pytest.mark.slow

@@ -14,13 +14,14 @@ from pathlib import Path
 
 import pytest
 import stored_data
+from samples import slow_except
 
 ROOT = Path(__file__).parents[3]
 sys.path.insert(0, str(ROOT / "tests" / "model"))
 
 from layers import LAYERS, Judge  # noqa: E402
-from matrix import store, stored  # noqa: E402
-from mutate import Mutant  # noqa: E402
+from matrix import fingerprint, record, store, stored  # noqa: E402
+from mutate import Mutant, compiled  # noqa: E402
 from reference import reference  # noqa: E402
 from subjects import SUBJECTS  # noqa: E402
 from survivors import REASONS  # noqa: E402
@@ -49,10 +50,22 @@ SAMPLES = {
     },
 }
 """For each protocol and layer, a mutant that this layer kills first if only the first space is used."""
+ONE_IN_CI = slow_except(SUBJECTS, "etcd3")
 
 
 def named(protocol: str, name: str) -> Mutant:
     return next(mutant for mutant in SUBJECTS[protocol].every_mutant() if mutant.name == name)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("protocol", ONE_IN_CI)
+def test_each_mutant_has_a_name_and_code_of_its_own(protocol: str) -> None:
+    subject = SUBJECTS[protocol]
+    every, chosen = subject.every_mutant(), subject.chosen()
+    assert len({mutant.name for mutant in every}) == len(every)
+    assert len(chosen) >= 90
+    assert all(compiled(mutant).co_name == mutant.function.rpartition(".")[2] for mutant in chosen)
+    assert {f"{mutant.module}.{mutant.function}" for mutant in chosen} >= (subject.thorough or set())
 
 
 def test_each_mutant_of_the_specification_changes_exactly_one_place() -> None:
@@ -78,6 +91,18 @@ def test_tlc_passes_the_correct_specification_and_kills_a_mutant(tmp_path: Path)
     references, mutant = [reference(SUBJECTS["etcd"].spaces()[0], tmp_path)], TLA_MUTANTS[0]
     assert judge_tla(replace(mutant, new=mutant.old), references) == {}
     assert "graph" in judge_tla(mutant, references)
+
+
+def test_a_protocol_replaces_only_its_own_part_of_the_matrix(tmp_path: Path) -> None:
+    file, mutant = tmp_path / "mutation.json", Mutant("agent.job.node", "decide", "guard", 1)
+    other = record("etcd3", Mutant("etcd3.worker", "step", "guard", 1), {"graph": "a space"})
+    store(file, "job", [record("job", mutant, {})], possible=1, head={})
+    store(file, "etcd3", [other], possible=1, head={})
+    store(file, "job", [record("job", mutant, {"tests": "a test"})], possible=1, head={})
+    assert stored(file, "etcd3") == {other["name"]: other}
+    assert [one["told"] for one in stored(file, "job").values()] == [{"tests": "a test"}]
+    file.write_text(file.read_text().replace(fingerprint("job"), "of other sources"))
+    assert (len(stored(file, "job")), len(stored(file, "etcd3"))) == (0, 1)
 
 
 @pytest.mark.parametrize("commit", ["fe4b8a2", "1e64590"])

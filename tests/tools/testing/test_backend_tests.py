@@ -15,13 +15,24 @@ from xmlrpc.server import SimpleXMLRPCServer
 
 import etcd
 import pytest
+from torch.distributed import HashStore
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError
+from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import C10dRendezvousBackend
 
 from rallypoint.impl.etcd_rendezvous_backend import EtcdRendezvousBackend
 from rallypoint.testing import BackendTests, backends
 from rallypoint.testing.link import Link
 
 EXAMPLE = Path(__file__).parents[3] / "examples/sqlite_backend"
+
+
+class TestPyTorchC10d(BackendTests):
+    test_the_outcome_of_a_lost_message_is_not_guessed = None  # It has no server.
+
+    @pytest.fixture
+    def make_backend(self):
+        store = HashStore()
+        return lambda run_id: C10dRendezvousBackend(store, run_id)
 
 
 @pytest.mark.ci
@@ -181,6 +192,13 @@ def test_the_example_passes_with_the_users_profile(example):
     passed = run_pytest(example, *EXAMPLE_OPTIONS)
     assert passed.returncode == 0, passed.stdout
     assert "17 passing" in passed.stdout
+
+
+@pytest.mark.slow
+def test_the_example_fails_without_its_transaction(example):
+    source = example / "sqlite_backend.py"
+    source.write_text(source.read_text().replace("BEGIN IMMEDIATE", "SELECT 1"))
+    assert "not linearizable" in run_pytest(example, *EXAMPLE_OPTIONS).stdout
 
 
 def test_a_race_in_pure_python_is_found():

@@ -4,6 +4,7 @@ import itertools
 import runpy
 from contextlib import ExitStack
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -193,3 +194,13 @@ def test_a_real_job_finds_two_nodes_with_rank_0_in_its_second_round(spoil_second
     run = spoil_second_round(lambda info: RendezvousInfo(info.store, 0, info.world_size, info.bootstrap_store_info))
     assert run.cluster.wait_until(lambda: len(run.cluster.joins()) == 4, LONG_S), run.cluster.timeline()
     assert run.play([Wait(0)]).invariant == "RankUnique"
+
+
+@pytest.mark.ci
+def test_a_real_job_whose_nodes_get_different_stores_does_not_recover(spoil_second_round):
+    def give_own_store(info):
+        (store := HashStore()).set_timeout(timedelta(seconds=0.1))  # Each agent waits in vain for the other.
+        return RendezvousInfo(store, info.rank, info.world_size, info.bootstrap_store_info)
+
+    violation = spoil_second_round(give_own_store).play([Settle()])
+    assert violation.summary.startswith("JobRecovers: the job has ended without a group")

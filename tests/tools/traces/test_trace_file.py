@@ -17,7 +17,8 @@ import pytest
 
 from rallypoint.cli.main import main
 from rallypoint.impl.core import trace
-from rallypoint.impl.etcd.rendezvous import EtcdRendezvous
+from rallypoint.impl.etcd.client import EtcdV2
+from rallypoint.impl.etcd.rendezvous import Driver, EtcdRendezvous
 from rallypoint.impl.etcd.trace import TRACE_FORMAT
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.model.errors import UnusableError
@@ -48,6 +49,15 @@ STORED = Path(__file__).parent / "fe4b8a2"
 """The traces of two nodes of that release on each API of etcd. They form two rounds, and close the run."""
 
 
+def test_stored_traces_open_whole() -> None:
+    runs = read_runs([STORED])
+    assert [run.root.rpartition("/")[2] for run in runs] == ["rdzv", "rdzv3"]
+    for run in runs:
+        lines = [json.loads(line) for source in run.sources for line in source.path.read_text().splitlines()]
+        assert replay(run.rules, run.histories).requests == sum(bool(line.get("reply")) for line in lines) > 30
+        assert sorted(item.rank for one in run.histories for item in one if isinstance(item, Met)) == [0, 0, 1, 1]
+
+
 def test_stored_traces_hold(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert main(["trace", str(STORED), "--json", str(tmp_path / "report.json")]) == 0
     last = capsys.readouterr().out.splitlines()[-1]
@@ -56,6 +66,16 @@ def test_stored_traces_hold(capsys: pytest.CaptureFixture[str], tmp_path: Path) 
     assert last.endswith(f"; TLC {version}")
     assert version[:1].isdigit()
     assert "Day Month" not in version
+
+
+def test_requests_are_not_intercepted_when_tracing_is_off(
+    etcd_server: EtcdServer, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv(trace.TRACE_VARIABLE, raising=False)
+    run = EtcdRendezvous(etcd_server.get_client(), prefix, "job", 1, 1, 10, 1)
+    assert (type(run._driver), type(run._side_driver), type(run._driver.client)) == (Driver, Driver, EtcdV2)
+    assert run.trace is None
+    run.leave()
 
 
 def test_the_same_answer_is_written_once(
@@ -151,6 +171,15 @@ def test_a_fork_does_not_record_that_its_parent_leaves(tmp_path: Path) -> None:
     assert path.read_text().count('"event":"left"') == 1
 
 
+def test_every_line_of_a_recorded_job_is_read(job: Run) -> None:
+    lines = sum(len(source.path.read_text().splitlines()) for source in job.sources)
+    items = sum(len(source.history) for source in job.sources)
+    assert items < lines < items * 4  # a request is two lines, and mostly a step
+    afters = [item.after for history in job.histories for item in history if isinstance(item, Record)]
+    assert sum(after is not None for after in afters) >= 30
+    assert not any(source.cut for source in job.sources)
+
+
 @pytest.mark.parametrize("lost", [2, 40, 400])
 def test_a_last_line_that_is_cut_off_is_reported_and_the_rest_is_validated(lost: int, job: Run, tmp_path: Path) -> None:
     for source in job.sources:
@@ -242,6 +271,14 @@ def test_a_file_that_is_named_in_two_ways_is_one_node(tmp_path):
     assert [source.path for run in named_twice for source in run.sources] == [
         source.path for run in read_runs([STORED]) for source in run.sources
     ]
+
+
+@pytest.mark.parametrize("end", [b"", b"\n\n\n", b"\r\n \r\n "])
+def test_an_editor_may_change_the_end_of_a_trace(end, tmp_path):
+    original = min(STORED.iterdir())
+    (tmp_path / "trace.jsonl").write_bytes(original.read_bytes().rstrip() + end)
+    saved = read(tmp_path / "trace.jsonl")
+    assert (saved.history, saved.cut) == (read(original).history, False)
 
 
 def test_blank_lines_are_ignored_anywhere_but_count_as_lines(tmp_path):

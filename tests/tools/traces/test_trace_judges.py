@@ -37,10 +37,17 @@ from tools.mutants.trace_mutants import TRACE_MUTANTS
 
 pytestmark = pytest.mark.ci
 
+CHEAP = ("never_renewed", "told_for_nothing", "rank_always_zero", "world_too_large")
+
 
 @pytest.fixture(scope="module")
 def killed(job: Run) -> dict[str, MutantResult]:
     return {kill.name: kill for kill in kills.trace_kills(job)}
+
+
+def test_there_are_enough_mutants() -> None:
+    assert len(TRACE_MUTANTS) >= 20
+    assert len(FAULTS) >= 10
 
 
 @pytest.mark.parametrize("name", TRACE_MUTANTS)
@@ -49,6 +56,14 @@ def test_a_changed_trace_is_refused_by_the_model_and_by_tlc(name: str, killed: d
     assert not kill.unjudged
     assert kill.model
     assert kill.tlc
+
+
+@pytest.mark.slow
+def test_random_runs_of_the_model_are_accepted() -> None:
+    validated = validate(traces(80, 30, seed=7), ETCD)
+    assert validated.failure == ""
+    assert validated.refusals == (None,) * 80
+    assert validated.states > 1_500
 
 
 def test_a_node_that_has_left_may_still_read() -> None:
@@ -67,9 +82,27 @@ def test_a_write_may_go_unanswered_any_number_of_times() -> None:
 
 
 @pytest.mark.slow
-def test_the_planted_faults_are_all_killed() -> None:
+def test_one_jvm_validates_a_thousand_runs(capsys: pytest.CaptureFixture[str]) -> None:
+    drawn = traces(1_000, 30, seed=5)
+    validated = validate(drawn, ETCD, workers=2)
+    with capsys.disabled():
+        events = sum(len(one.items) for one in drawn)
+        print(f"\n1000 traces, {events} events, {validated.states} states: {validated.seconds:.1f} s")
+    assert validated.failure == ""
+    assert validated.refusals == (None,) * 1_000
+
+
+@pytest.mark.slow
+def test_faults_of_the_implementation_are_refused(etcd_server: EtcdServer, tmp_path: Path) -> None:
+    found, _ = kills.implementation_kills(etcd_server, tmp_path, CHEAP)
+    assert [kill.name for kill in found if not kill.killed] == []
+
+
+@pytest.mark.slow
+def test_the_remaining_planted_faults_are_all_killed() -> None:
     out = io.StringIO()
-    assert kills.play_faults(list(FAULTS), Console(file=out, width=140)) == HOLDS
+    names = [name for name in FAULTS if name not in CHEAP]
+    assert kills.play_faults(names, Console(file=out, width=140)) == HOLDS
     assert re.search(r"^(\d+) of \1 mutants killed$", out.getvalue(), re.M)
 
 

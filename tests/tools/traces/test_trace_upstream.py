@@ -70,3 +70,12 @@ def test_under_our_rules_the_model_and_tlc_reject_pytorchs_runs(recorded: list[R
         with pytest.raises(RejectedError, match="expected the attempt to start as"):
             replay(_ours(rules), histories)
     assert all(refusal is not None and refusal.wrong == ("request",) for refusal in validated.refusals[2:])
+
+
+def test_a_changed_trace_of_pytorchs_nodes_is_rejected(recorded: list[Recorded]) -> None:
+    rules, histories = recorded[1]
+    changed = [list(history) for history in histories]
+    place, met = next((place, item) for place, item in enumerate(changed[0]) if isinstance(item, Met))
+    changed[0][place] = replace(met, rank=met.rank + 1)
+    with pytest.raises(RejectedError, match="found that next_rendezvous returned"):
+        replay(rules, changed)

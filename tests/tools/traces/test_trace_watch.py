@@ -82,7 +82,7 @@ def join(handlers):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("sides", [(OURS, OURS), (UPSTREAM, OURS)], ids="-".join)
+@pytest.mark.parametrize("sides", [(UPSTREAM, UPSTREAM), (OURS, OURS), (UPSTREAM, OURS)], ids="-".join)
 def test_two_rounds_and_the_close_hold(sides, trace, etcd_server, prefix, monkeypatch):
     monkeypatch.setattr(Side(UPSTREAM).rendezvous, "CONST_WORKER_KEEPALIVE_TTL", 2)
 
@@ -128,6 +128,17 @@ def test_a_watch_that_begins_at_a_reservation_knows_the_keep_alive_of_its_creato
     assert (watched.verdict, watched.steps) == ("violated", ["publish", None])
 
 
+@pytest.mark.ci
+def test_a_reservation_may_expire(trace, etcd_server, prefix):
+    def reserve():
+        client = etcd_server.get_client()
+        written = client.write(f"{prefix}/run_job/rdzv/active_version", docs.render(docs.setup(None)), ttl=1)
+        client.watch(written.key, written.modifiedIndex + 1, timeout=60)
+
+    watched = trace(etcd_server, reserve)
+    assert (watched.verdict, watched.steps) == ("holds", ["create", "expire"])
+
+
 def test_a_wrong_change_is_violated_even_if_it_is_undone_and_its_defect_is_named(trace, keys, etcd_server):
     doubled = replace(keys.final, keep_alives=keys.final.keep_alives * 2)
     watched = trace(etcd_server, lambda: keys.write(doubled, keys.final))
@@ -160,6 +171,11 @@ def test_dropped_events_are_not_checked(trace, keys, etcd_server):
     watched = trace(etcd_server, lambda: (keys.write(docs.setup(None), keys.final), keys.flood()))
     assert (watched.code, watched.verdict) == (1, "not checked")
     assert "dropped events" in watched.reason
+
+
+@pytest.mark.ci
+def test_dropped_events_of_other_keys_do_not_matter(trace, keys, etcd_server):
+    assert trace(etcd_server, keys.flood).reason == "the document has not changed"
 
 
 @pytest.mark.ci

@@ -12,12 +12,14 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 from urllib.parse import quote
 
 import pytest
 from browsing import FAINT, Browser
 from selenium.webdriver import ActionChains
 from selenium.webdriver.common.by import By
+from selenium.webdriver.common.keys import Keys
 
 from rallypoint.cli.explore import page as explore_page
 from rallypoint.cli.explore.page import Server
@@ -48,6 +50,13 @@ def ask(server: Server, path: str, **headers: str) -> tuple[int, str]:
         return answer.status, answer.read().decode()
     finally:
         connection.close()
+
+
+def state(server: Server, *path: str) -> dict[str, Any]:
+    status, text = ask(server, f"/state?model={CONFIG}&set=Crashes=1&path={quote(json.dumps(path))}")
+    assert status == 200, text
+    found: dict[str, Any] = json.loads(text)
+    return found
 
 
 def settled(browser: Browser, steps: int) -> None:
@@ -89,6 +98,10 @@ def ordinary_steps(name: str, path: Sequence[str] = (), most: int = 60) -> list[
     return path
 
 
+def of_node_0(actions: str) -> list[str]:
+    return [f"{action} 0" for action in actions.split()]
+
+
 def test_a_person_finds_the_defect_and_steps_back(browser: Browser, server: Server) -> None:
     (entry,) = select(load_manifest(), [CONFIG])
     browser.look(1280)
@@ -114,6 +127,22 @@ def test_a_person_finds_the_defect_and_steps_back(browser: Browser, server: Serv
     assert browser.complaints() == []
 
 
+@pytest.mark.parametrize("before", [[], ["InitCounter 1"]])
+def test_a_node_with_both_places_is_a_violation(browser: Browser, server: Server, before: list[str]) -> None:
+    opening = "InitCounter Create ReadCounter Bump MakeDirectory Publish"
+    path = [*before, *of_node_0(f"{opening} JoinRead LoseReply Join JoinRead Join")]
+    visit(browser, server, CONFIG, path)
+    assert text_of(browser, "#properties .bad summary") == f"OneSlotEach violated at step {len(path)}"
+
+
+def test_a_leader_that_admits_two_nodes_in_turn_violates_nothing() -> None:
+    walker, path = walker_of("crash", "N=3", "Min=3", "Max=3"), list[str]()
+    while steps := [it for it in walker.look(path)["steps"] if it["kind"] == "step"]:
+        path.append(steps[0]["label"])
+    assert path.count("Join 0") == 2
+    assert [it["name"] for it in walker.look(path)["properties"] if it["first"] is not None] == []
+
+
 def test_the_configurations_own_property_is_shown(browser: Browser, server: Server) -> None:
     visit(browser, server, "reach-final", ordinary_steps("reach-final"))
     assert text_of(browser, "#properties .bad summary").startswith("NeverFinal violated at step")
@@ -129,6 +158,25 @@ def test_a_violation_stays_marked_when_a_later_state_is_right(browser: Browser, 
         f"FinalAllConfirmed violated at step {len(path) - 1}"
     )
     assert text_of(browser, "#broken") == "1 violated"
+
+
+def test_the_page_says_why_no_step_is_left(browser: Browser, server: Server) -> None:
+    path = [*of_node_0("InitCounter LoseReply Create Read"), "InitCounter 1", "Create 1", "Read 1"]
+    visit(browser, server, CONFIG, path[:-1])
+    assert text_of(browser, "#end") == ""
+    press(browser, path[-1], len(path))
+    assert re.match(r"No step is left: .* Used up: LostReplies=1\. .*Expiries=0", text_of(browser, "#end"))
+
+
+def test_the_page_explains_the_run_that_was_taken(browser: Browser, server: Server) -> None:
+    visit(browser, server, CONFIG, of_node_0("InitCounter Create ReadCounter LoseReply Bump"))
+    assert text_of(browser, ".card .reason") == "has failed with an exception"
+    assert text_of(browser, ".card .recalled").startswith("Step 5, Bump 0: ")
+    assert re.fullmatch(r"Step 4, LoseReply 0: .* \(lost\)", text_of(browser, "#faults .recalled"))
+
+
+def test_no_description_leans_on_the_one_before_it() -> None:
+    assert [config.name for config in load_manifest() if config.about.startswith("The same")] == []
 
 
 @pytest.mark.parametrize(("name", "result"), [("store-calls", "returns"), ("register-lost-reply", "has returned")])
@@ -163,6 +211,38 @@ def test_a_server_takes_the_same_port_again_unless_that_is_in_use() -> None:
         assert third.start == first.start
 
 
+def test_the_keyboard_keeps_the_run_and_the_diagram_shows_its_end(browser: Browser, server: Server) -> None:
+    browser.look(1280)
+    visit(browser, server, CONFIG, violating(CONFIG)[:21])
+    last, box = (
+        browser.js("return [...document.querySelectorAll(arguments[0])].at(-1).getBoundingClientRect()", selector)
+        for selector in ("#drawing .number", "#drawing")
+    )
+    assert box["top"] < last["top"] < last["bottom"] < box["bottom"]
+    assert box["top"] < 900
+    address = browser.current_url
+    type_keys(browser, Keys.TAB, Keys.ENTER)
+    assert (browser.switch_to.active_element.get_attribute("id"), browser.current_url) == ("workers", address)
+    browser.find_element(By.ID, "back").send_keys(Keys.ENTER)
+    settled(browser, 20)
+    type_keys(browser, Keys.ENTER, Keys.ENTER)
+    settled(browser, 18)
+
+
+@pytest.mark.parametrize("key", ["1", Keys.ENTER], ids=["digit", "enter"])
+def test_a_repeated_key_injects_no_fault(browser: Browser, server: Server, key: str) -> None:
+    path = ordinary_steps("crash")
+    visit(browser, server, "crash", path[:-2])
+    press(browser, path[-2], len(path) - 1)
+    type_keys(browser, key)
+    settled(browser, len(path))
+    address = browser.current_url
+    type_keys(browser, key, key)
+    assert browser.current_url == address
+    assert text_of(browser, "#end").startswith("No ordinary step is left")
+    assert text_of(browser, "button.fault").startswith("Crash")
+
+
 def violating(name: str) -> list[str]:
     """The steps of the shortest counterexample, by name."""
     from rallypoint.model.explorer import Explorer
@@ -184,6 +264,16 @@ def test_the_page_fits_the_screen_and_has_enough_contrast(
     visit(browser, server, f"{CONFIG}&set=Crashes=1", ["InitCounter 0", "Create 0", "Crash 0"])
     assert browser.js("return document.documentElement.scrollWidth") <= width
     assert browser.js(FAINT) == []
+
+
+def test_each_step_has_a_name_of_its_own_and_says_why(server: Server) -> None:
+    found = state(server, "InitCounter 0", "Create 0")
+    labels = [step["label"] for step in found["steps"]]
+    assert len(labels) == len(set(labels))
+    by_label = {step["label"]: step for step in found["steps"]}
+    assert by_label["ReadCounter 0"]["then"] == "taking the next version number"
+    assert (by_label["Crash 1"]["kind"], by_label["Crash 1"]["left"]) == ("fault", 1)
+    assert "only our own nodes" in found["left out"]
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 from rallypoint.cli.check import command as check
 from rallypoint.cli.check import parts
 from rallypoint.cli.check.command import BOUNDARY
-from rallypoint.cli.check.report import page
+from rallypoint.cli.check.report import page, plots
 from rallypoint.cli.check.rows import Row, Seen
 from rallypoint.cli.main import main
 from rallypoint.cli.shared import spaces
@@ -140,6 +140,21 @@ def test_search_filter_and_links_open_what_is_folded(shown: Callable[[str], Brow
     assert "harness failed" in browser.find_element(By.CSS_SELECTOR, "li.bad").text
 
 
+def test_on_paper_the_tables_are_there_and_nothing_is_cut_off(shown: Callable[[str], Browser]) -> None:
+    browser = shown("")
+    browser.look(700)  # A4 less its margins
+    browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"media": "print"})
+    unfolded = "return [...document.querySelectorAll('.part[open]')].map(one => one.id)"
+    before = browser.js(unfolded)
+    browser.js("dispatchEvent(new Event('beforeprint'))")
+    assert {"kills", "requirements"} <= set(browser.js(unfolded))
+    assert {"code", "live"}.isdisjoint(browser.js(unfolded)), "hundreds of pages"
+    assert browser.js("return document.documentElement.scrollWidth") <= 700
+    browser.js("dispatchEvent(new Event('afterprint'))")
+    assert browser.js(unfolded) == before
+    browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"media": ""})
+
+
 def test_the_report_can_be_used_with_the_keyboard_alone(shown: Callable[[str], Browser]) -> None:
     browser = shown("")
     browser.look(1280)
@@ -150,6 +165,13 @@ def test_the_report_can_be_used_with_the_keyboard_alone(shown: Callable[[str], B
     summary.send_keys(Keys.ENTER)
     assert browser.js("return document.querySelector('#counterexamples').open") is True
     assert browser.js("return document.querySelectorAll('#counterexamples svg.drawing').length") == 1
+
+
+def test_the_plots_of_a_page_are_in_it(tmp_path: Path) -> None:
+    (tmp_path / "drawn.svg").write_text("<svg/>", encoding="utf-8")
+    (tmp_path / "page.md").write_text("# Speed\n\n![Seconds, by N](drawn.svg)\n", encoding="utf-8")
+    assert list(plots(tmp_path / "page.md")) == [{"about": "Seconds, by N", "svg": "<svg/>"}]
+    assert list(plots(tmp_path / "none.md")) == []
 
 
 def test_what_a_part_cannot_use_is_one_line(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:

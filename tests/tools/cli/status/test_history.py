@@ -9,11 +9,12 @@ from click.testing import CliRunner
 from whole_jobs import Job
 
 from rallypoint.cli.status.command import command
+from rallypoint.testing.jobs.torchrun_job import BACKENDS
 from rallypoint.testing.processes.network import isolated
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("backend", ["rallypoint-c10d", "rallypoint-etcd3", "rallypoint-etcd"])
+@pytest.mark.parametrize("backend", BACKENDS)
 @isolated(300)
 def test_text_json_and_metrics_show_a_standby_and_a_lost_node(backend, tmp_path):
     job = Job(backend, "1:2").started("AB")
