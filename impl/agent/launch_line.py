@@ -15,8 +15,11 @@ from collections.abc import Iterable, Sequence
 from types import FrameType
 from typing import NamedTuple
 
+from rallypoint.impl.agent.stable_repr import stable_repr
+
 DEFAULT_MASTER = ("127.0.0.1", 29500)
 MAX_PORT = 65535
+LAUNCH_FUNCTION = ("torch.distributed.launcher.api", "launch_agent")
 
 
 class LaunchLine(NamedTuple):
@@ -64,6 +67,14 @@ def find_arguments(frames: Iterable[FrameType]) -> argparse.Namespace | None:
         if module == "torch.distributed.run" and isinstance(args := frame.f_locals.get("args"), argparse.Namespace):
             return args
     return None
+
+
+def describe_program() -> str:
+    """Describe the entry point and the arguments of the ``launch_agent`` that calls this, if any."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if (frame.f_globals.get("__name__"), frame.f_code.co_name) == LAUNCH_FUNCTION:
+            return stable_repr([frame.f_locals.get("entrypoint"), *frame.f_locals.get("args", ())])
+    return ""
 
 
 def read_option(option: str, words: Sequence[str]) -> list[str]:

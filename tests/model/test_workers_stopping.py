@@ -377,25 +377,25 @@ WORKER, AGENT, SCRIPT = 1, 99, 50
 
 
 @pytest.mark.parametrize(
-    ("exit_code", "signalled", "living", "trainers"),
+    ("signalled", "living", "trainers"),
     [
-        (1, None, [Process(2, AGENT, 2, name=b"python"), Process(3, AGENT, 3, True)], set()),
-        (1, None, [Process(2, AGENT, WORKER, name=b"python"), Process(3, AGENT, WORKER, True, name=b"sh")], set()),
-        (1, None, [Process(2, AGENT, WORKER, True, name=b"python")], {2}),
-        (-9, None, [Process(2, AGENT, WORKER, name=b"python3"), Process(3, AGENT, WORKER, name=b"rsync")], {2}),
-        (1, None, [Process(2, AGENT, 2), Process(SCRIPT, 2, SCRIPT), Process(4, SCRIPT, 4)], {2, SCRIPT}),
-        (1, None, [Process(2, AGENT, 2, uses_store=True), Process(3, AGENT, 3, True, uses_store=True)], {2}),
-        (-15, [], [Process(2, AGENT, WORKER, True, name=b"python"), Process(3, 2, WORKER)], set()),
-        (-15, [2], [Process(2, AGENT, WORKER), Process(3, 2, WORKER), Process(4, AGENT, WORKER)], {2, 3}),
-        (1, None, [Process(2, AGENT, 2), Process(3, 2, 2, is_attached=True, has_loaded_torch=True)], {2, 3}),
-        (-15, [], [Process(2, AGENT, WORKER, has_loaded_torch=True)], set()),
-        (1, None, [Process(2, AGENT, 2, True, name=b"python", is_attached=True)], {2}),
+        (None, [Process(2, AGENT, 2, name=b"python"), Process(3, AGENT, 3, True)], set()),
+        (None, [Process(2, AGENT, WORKER, name=b"python"), Process(3, AGENT, WORKER, True, name=b"sh")], set()),
+        (None, [Process(2, AGENT, WORKER, True, name=b"python")], {2}),
+        ([2, 3], [Process(2, AGENT, WORKER, name=b"python3"), Process(3, 2, WORKER, name=b"rsync")], set()),
+        (None, [Process(2, AGENT, 2), Process(SCRIPT, 2, SCRIPT), Process(4, SCRIPT, 4)], {2, SCRIPT}),
+        (None, [Process(2, AGENT, 2, uses_store=True), Process(3, AGENT, 3, True, uses_store=True)], {2}),
+        ([], [Process(2, AGENT, WORKER, True, name=b"python"), Process(3, 2, WORKER)], set()),
+        ([2], [Process(2, AGENT, WORKER), Process(3, 2, WORKER, has_loaded_torch=True)], {2, 3}),
+        (None, [Process(2, AGENT, 2), Process(3, 2, 2, is_attached=True, has_loaded_torch=True)], {2, 3}),
+        ([], [Process(2, AGENT, WORKER, has_loaded_torch=True)], set()),
+        (None, [Process(2, AGENT, 2, True, name=b"python", is_attached=True)], {2}),
     ],
     ids=[
         "detached",
         "attached",
         "copy",
-        "killed",
+        "ignores its signal",
         "wrapper",
         "store",
         "handler",
@@ -405,13 +405,26 @@ WORKER, AGENT, SCRIPT = 1, 99, 50
         "own group",
     ],
 )
-def test_only_a_descendant_that_may_train_has_to_end(exit_code, signalled, living, trainers):
+def test_only_a_descendant_that_may_train_has_to_end(signalled, living, trainers):
     history, living = SignalHistory(), [it._replace(is_attached=it.is_attached or it.group == WORKER) for it in living]
     if signalled is not None:
         everyone = [Process(WORKER, AGENT, WORKER), *(it for it in living if it.pid in signalled)]
         history, _ = descendants.signal_group(history, WORKER, SIGTERM, everyone, lambda _: False)
-    history = descendants.find_trainers(history, living, {SCRIPT}, {WORKER: exit_code})
+    history = descendants.find_trainers(history, living, {SCRIPT})
     assert history.trainers == trainers
+
+
+def test_a_victims_upload_gets_the_signal_of_its_group_and_is_never_killed():
+    upload = Process(2, AGENT, WORKER, is_attached=True)
+    history = descendants.find_trainers(descendants.note_stop(SignalHistory(), {WORKER}, [upload]), [upload], ())
+    leftover = descendants.describe_leftover(history, upload, Usage(), catches_sigterm=True)
+    machine, done = StopState(Stop(SIGTERM, 30), 0), []
+    for now in range(31):
+        machine, actions, _ = stopping.step_stop(
+            machine, Survey((), (leftover._replace(was_signalled=bool(done)),)), now
+        )
+        done += [it for it in actions if isinstance(it, SignalLeftovers | stopping.KillAll)]
+    assert done == [SignalLeftovers(frozenset({2}))]
 
 
 PLAIN, WITH_TORCH = WorkerStatus(), WorkerStatus(uses_torch=True)

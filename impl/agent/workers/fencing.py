@@ -18,6 +18,7 @@ from contextlib import suppress
 from functools import cache
 from typing import IO
 
+from rallypoint.impl.agent.launch_line import describe_program
 from rallypoint.impl.agent.workers import guard, procfs
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.core.options import NO_ID, is_drawn_id
@@ -139,7 +140,6 @@ class Guard:
                 bufsize=0,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                stderr=subprocess.DEVNULL,
                 pass_fds=[*([descriptor] if descriptor >= 0 else []), *list_shared_descriptors()],
                 start_new_session=True,
                 env={**os.environ, guard.OWNER_VARIABLE: self._owner},
@@ -155,7 +155,7 @@ class Guard:
 
 
 def _identify_launch(run_id: str) -> list[str]:
-    """Return a digest of this job, and one of its folder, command line and devices.
+    """Return a digest of this job, and one of its folder, command line, program and devices.
 
     A job without an id gets a new one at each start, so only its folder and command line tell it from other jobs.
     """
@@ -164,7 +164,7 @@ def _identify_launch(run_id: str) -> list[str]:
     job = line if run_id == NO_ID or is_drawn_id(run_id) else [run_id]
     return [
         hashlib.sha256(" ".join(each).encode(errors="replace")).hexdigest()
-        for each in (job, line + sys.orig_argv[1:] + devices)
+        for each in (job, [*line, *sys.orig_argv[1:], describe_program(), *devices])
     ]
 
 

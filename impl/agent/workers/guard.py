@@ -1,5 +1,8 @@
 """Finds the processes of a round, and kills them when their agent dies or their time is up.
 
+It kills whole sessions: those of the workers and their scripts, and those in which a program has loaded torch, with the
+sessions of its wrappers. Any other session may hold an upload, and stays. Until it knows the workers, it kills all.
+
 If the agent dies in a stop, the guard lets the processes run until the stop's timeout or the workers' lifetime is over,
 whichever comes first. It passes on a signal that the agent has received and not passed on yet. It sends no other
 signal, so an idle descendant stays until the deadline. With ``keep_workers``, a worker ends as soon as it is parked.
@@ -23,13 +26,14 @@ Standard input, one line each: ``round TOKEN`` begins a round, and ``round 0`` e
 workers that run. ``deadline SECONDS`` sets the time, on the clock of ``now``, at which the processes are killed; it may
 be ``inf``. The input ends when the agent dies. Two orders take effect only then: ``stop SECONDS`` leaves the
 processes until that time to end by themselves, and ``signal NUMBER PID...`` names the workers that still lack that
-stop's signal. It goes to their process groups. ``leave PID...`` names the workers, scripts and wrappers that
-outlive the agent.
+stop's signal. It goes to their process groups. ``scripts PID...`` names the workers with their scripts and wrappers,
+in place of the earlier ones. After ``round 0``, these outlive the agent.
 Standard output: a line with the round's token, before its processes are killed because of the deadline.
+Standard error: the agent's log, which gets a line for each process that is killed.
 
 A *cleaner*, such as Python's resource tracker, removes the shared memory of other processes once they have ended, and
-then exits. It runs none of the script's code, so it is killed only if it stays. A kill spares it for
-``KILL_TIMEOUT_S``, or for ``CLEAN_UP_TIMEOUT_S`` if the agent has died. joblib's resource tracker and
+then exits. It runs none of the script's code, so it is killed only if it stays. The agent spares it for
+``KILL_TIMEOUT_S``, and the guard for ``CLEAN_UP_TIMEOUT_S`` after the agent's death. joblib's resource tracker and
 ``torch_shm_manager`` are cleaners, too.
 """
 
@@ -46,6 +50,7 @@ import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from itertools import chain
 from typing import NamedTuple
 
 GUARD_VARIABLE = "RALLYPOINT_GUARD"
@@ -113,9 +118,7 @@ class ProcessFamily:
         for process in list_processes():
             children.setdefault(process.parent, []).append(process)
         leaders = {*workers, *self.sessions}
-        pending = [
-            (it, True) for some in children.values() for it in some if it.pid in workers or it.session in leaders
-        ]
+        pending = [(it, True) for it in chain(*children.values()) if it.pid in workers or it.session in leaders]
         pending += [(orphan, True) for orphan in self._find_orphans_of_agent(children)]
         pending += [(child, False) for child in children.get(self._agent_pid, ())]
         members: dict[int, Process] = {}
@@ -134,20 +137,6 @@ class ProcessFamily:
         if self._agent_pid in (os.getpid(), os.getppid()):
             return []
         return [process for process in children.get(os.getppid(), ()) if self._is_marked(process.pid)]
-
-    def doom(self, workers: Collection[int]) -> None:
-        """Send SIGKILL to all members but the cleaners. They then do no more work, but may take seconds to end."""
-        doomed: set[int] = set()
-        while (members := {*self.find(workers), *workers}) - doomed:
-            _kill_all_but_cleaners(members)
-            doomed |= members
-
-    def await_cleaners(self, workers: Collection[int]) -> None:
-        cleaners, deadline = self.find(workers), time.monotonic() + CLEAN_UP_TIMEOUT_S
-        while (cleaners := set(filter(is_cleaner, cleaners))) and time.monotonic() < deadline:
-            time.sleep(KILL_INTERVAL_S)
-        for pid in cleaners:
-            send_signal(pid, signal.SIGKILL)
 
     def kill(self, workers: Collection[int], is_meant: Callable[[Process], bool] = bool) -> set[int]:
         """Kill the members that are meant, also those that are started meanwhile. Return those that do not end."""
@@ -168,6 +157,72 @@ class ProcessFamily:
             if resource.prlimit(pid, RLIMIT_LOCKS) == (self._token, self._hard_limit):
                 return True
         return read_variable(pid, GUARD_VARIABLE) == str(self._token)
+
+
+class Round:
+    """What the guard knows of a round, and what it does to that round's processes."""
+
+    def __init__(self, token: int, agent_pid: int) -> None:
+        self.token = token
+        self.family = ProcessFamily(token, agent_pid)
+        self.workers: list[int] = []
+        self.owed_signal: list[int] = []
+        self.deadline, self.stop_deadline, self.has_expired = math.inf, -math.inf, False
+        self.sessions: set[int] = set()
+        """Those of the workers. They still count when a worker has ended."""
+        self.script_sessions: set[int] = set()
+        """These can change, because an upload counts as a script while it is its worker's only Python program."""
+        self._killed: set[int] = set()
+
+    def doom(self, reason: bytes) -> None:
+        """Send SIGKILL to all that may train, but for the cleaners. They then do no more work, but may take seconds.
+
+        The known sessions come first, because a look at the libraries of a hung process may never end.
+        """
+        self._doom_sessions(reason)
+        members = {it.pid: it for it in self.family.list_members(()) if it.is_alive and not self._may_train(it)}
+        found = list(filter(has_loaded_torch, members))
+        for pid in found:
+            found += {members[pid].parent} & members.keys()
+        if found:
+            self.sessions |= _read_sessions(found)
+            self._doom_sessions(reason)
+
+    def await_cleaners(self) -> None:
+        cleaners, deadline = self._killed, time.monotonic() + CLEAN_UP_TIMEOUT_S
+        while (cleaners := set(filter(is_cleaner, cleaners))) and time.monotonic() < deadline:
+            time.sleep(KILL_INTERVAL_S)
+        for pid in cleaners:
+            send_signal(pid, signal.SIGKILL)
+
+    def _may_train(self, process: Process) -> bool:
+        return process.session in self.sessions or process.session in self.script_sessions or not self.sessions
+
+    def _doom_sessions(self, reason: bytes) -> None:
+        while (members := {*self.family.find(self.workers, self._may_train), *self.workers}) - self._killed:
+            names = dict.fromkeys(self.workers, b"a worker")  # The kernel may have killed it already.
+            names |= {it.pid: it.name for it in map(read_process, members) if it and not is_cleaner(it.pid)}
+            _kill_all_but_cleaners(members)
+            for pid in sorted(names.keys() - self._killed):
+                _log(b"rallypoint: killed process %d (%s), because %s\n" % (pid, names[pid], reason))
+            self._killed |= members
+
+
+def _read_sessions(pids: Collection[int]) -> set[int]:
+    """Return the sessions of these processes, and those that they have led or may yet begin."""
+    return {*pids, *(process.session for process in map(read_process, pids) if process)}
+
+
+def _log(line: bytes) -> None:
+    with suppress(OSError):
+        if select.select([], [2], [], 0)[1]:  # A log that nobody reads must not hold up the guard.
+            os.write(2, line)
+
+
+def has_loaded_torch(pid: int) -> bool:
+    with suppress(OSError), open(f"/proc/{pid}/maps", "rb") as maps:
+        return b"/libtorch" in maps.read()
+    return False
 
 
 def read_variable(pid: int, name: str) -> str:
@@ -295,22 +350,20 @@ def _await_new_parent(agent_pid: int) -> None:
         time.sleep(REPARENT_INTERVAL_S)
 
 
-def _finish_stop(
-    family: ProcessFamily, workers: list[int], deadline: float, listener: socket.socket | None
-) -> list[socket.socket]:
+def _finish_stop(round: Round, listener: socket.socket | None) -> list[socket.socket]:
     """Wait until only cleaners are left, or until the deadline. Return the connections that were accepted meanwhile.
 
-    Those that end are removed from ``workers``, because other processes may get their ids.
+    The workers that end are forgotten, because other processes may get their ids.
     """
     connections: list[socket.socket] = []
     awaited: list[int] = []
-    while now() < deadline:
+    while now() < round.stop_deadline:
         awaited = [it.pid for it in map(read_process, awaited) if it and it.is_alive]
-        if not (awaited := awaited or [pid for pid in family.find(workers) if not is_cleaner(pid)]):
+        if not (awaited := awaited or [pid for pid in round.family.find(round.workers) if not is_cleaner(pid)]):
             break
         connections = list(filter(_answer, [*connections, *_accept_all(listener)]))
-        time.sleep(max(0.0, min(STOP_INTERVAL_S, deadline - now())))
-        workers[:] = filter(read_process, workers)
+        time.sleep(max(0.0, min(STOP_INTERVAL_S, round.stop_deadline - now())))
+        round.workers = list(filter(read_process, round.workers))
     return connections
 
 
@@ -328,54 +381,54 @@ def hold_processes(pids: Iterable[int], held: Iterable[int]) -> list[int]:
 def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
     for name in "SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2":
         signal.signal(signal.Signals[name], signal.SIG_IGN)
-    token = 0
-    workers: list[int] = []
-    owed_signal: list[int] = []
+    round, unread = Round(0, agent_pid), b""
     held: list[int] = []
-    deadline, stop_deadline, has_expired, unread = math.inf, -math.inf, False, b""
     while os.getppid() == agent_pid or select.select([0], [], [], 0)[0]:  # A dead agent may have left orders.
-        wait_s = CHECK_INTERVAL_S if has_expired or not token else min(CHECK_INTERVAL_S, max(0.0, deadline - now()))
-        if select.select([0], [], [], wait_s)[0]:
+        wait_s = CHECK_INTERVAL_S if round.has_expired or not round.token else max(0.0, round.deadline - now())
+        if select.select([0], [], [], min(CHECK_INTERVAL_S, wait_s))[0]:
             if not (data := os.read(0, 65536)):
                 break
             *lines, unread = (unread + data).split(b"\n")
             for command, *values in map(bytes.split, lines):
                 if command == b"round":
-                    token, workers, deadline, has_expired = int(values[0]), [], math.inf, False
-                    stop_deadline, owed_signal, held = -math.inf, [], hold_processes((), held)
+                    round, held = Round(int(values[0]), agent_pid), hold_processes((), held)
                 elif command == b"workers":
-                    workers = [int(value) for value in values]
-                elif command == b"leave":
-                    held = hold_processes(map(int, values), held)
+                    round.workers = [int(value) for value in values]
+                    round.sessions |= _read_sessions(round.workers)
+                elif command == b"scripts":
+                    round.script_sessions = _read_sessions(scripts := [int(value) for value in values])
+                    held = hold_processes(() if round.token else scripts, held)
                 elif command == b"stop":
-                    [stop_deadline] = map(float, values)
+                    [round.stop_deadline] = map(float, values)
                 elif command == b"signal":
-                    owed_signal = [int(value) for value in values]
+                    round.owed_signal = [int(value) for value in values]
                 else:
-                    deadline = float(values[0])
-        if token and not has_expired and now() >= deadline:
-            has_expired = True
+                    round.deadline = float(values[0])
+        if round.token and not round.has_expired and now() >= round.deadline:
+            round.has_expired = True
             with suppress(OSError):
-                os.write(1, b"%d\n" % token)
-        if has_expired:  # This is repeated, because an agent that was paused may still start workers.
-            ProcessFamily(token, agent_pid).kill(workers)
-            workers = []
+                os.write(1, b"%d\n" % round.token)
+        if round.has_expired:  # This is repeated, because an agent that was paused may still start workers.
+            round.doom(b"its agent has not renewed the workers' lifetime")
+            round.workers = []
     listener, connections = None, []
     if listener_descriptor >= 0:
         listener = socket.socket(fileno=listener_descriptor)
         listener.setblocking(False)
-    if token:
-        for pid in owed_signal[1:]:
-            send_signal(pid, owed_signal[0])
+    if round.token:
+        for pid in round.owed_signal[1:]:
+            send_signal(pid, round.owed_signal[0])
         _await_new_parent(agent_pid)
-        connections = _finish_stop(ProcessFamily(token, agent_pid), workers, stop_deadline, listener)
-        ProcessFamily(token, agent_pid).doom(workers)
+        connections = _finish_stop(round, listener)
+        round.doom(b"its agent has died")
     if listener is not None:
         with listener:
             _say_last_word(connections, word)
             tell_watchers(listener, word)
-    if token:  # When the guard exits, the kernel kills what is left of the workers' process groups.
-        ProcessFamily(token, agent_pid).await_cleaners(workers)
+    if round.token:  # When the guard exits, the kernel kills what is left of the workers' process groups.
+        round.await_cleaners()
+    if held:
+        os.close(2)  # The launcher may be waiting for the end of the log.
     for descriptor in held:
         select.select([descriptor], [], [])
 

@@ -10,7 +10,7 @@ from datetime import timedelta
 
 from torch.distributed import DistError
 
-from rallypoint.impl.agent.workers.interface import Processes
+from rallypoint.impl.agent.workers.processes import WorkerProcesses
 from rallypoint.impl.core.log import tell
 from rallypoint.impl.transport.tcpstore import TcpStore
 from rallypoint.model.agent.job.machine.actions import Log
@@ -37,7 +37,7 @@ class WorkerWatch:
 
     def __init__(
         self,
-        processes: Processes,
+        processes: WorkerProcesses,
         timeout: float | None,
         address: tuple[str, int],
         told: set[str],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import signal
 import subprocess
 import threading
 from collections.abc import Mapping, Sequence
@@ -14,6 +15,7 @@ from rallypoint.impl.agent.workers import guard
 from rallypoint.impl.agent.workers.channels import CHANNEL_VARIABLE, Channel
 from rallypoint.impl.agent.workers.fencing import Guard, KillOnAgentDeath
 from rallypoint.impl.agent.workers.first_round import FIRST_ROUND_VARIABLE, FirstRound, create_first_round
+from rallypoint.impl.agent.workers.processes import tell_of_signal
 from rallypoint.impl.agent.workers.spares import Command, find_changes, plan_script
 from rallypoint.impl.agent.workers.startup.rallypoint_environment import ROUND_VARIABLES
 from rallypoint.impl.core.log import tell
@@ -176,7 +178,11 @@ def _publish_first_round(before: Mapping[str, str], environment: Mapping[str, st
 
 
 def _end(parked: _Parked) -> None:
-    """Kill a parked worker and its descendants. The worker is reaped last, because its id also names its session."""
-    guard.ProcessFamily(guard.create_token(), os.getpid()).kill([parked.process.pid])
+    """Kill a parked worker and its session. The worker is reaped last, because its id also names that session."""
+    family, pid = guard.ProcessFamily(guard.create_token(), os.getpid()), parked.process.pid
+    for process in family.list_members([pid]):
+        if process.session == pid != process.pid and process.is_alive and not guard.is_cleaner(process.pid):
+            tell_of_signal(process, signal.SIGKILL)
+    family.kill([pid], lambda process: process.session == pid)
     parked.kernel_kill.cancel()
     parked.process.poll()

@@ -53,26 +53,28 @@ def _deliver(delivery: Delivery) -> None:
         send(delivery.pid, delivery.number)
 
 
-def _tell_of_signal(process: guard.Process | None, number: int) -> None:
+def tell_of_signal(process: guard.Process | None, number: int) -> None:
     if process is not None:
         name, what = process.name.decode(errors="replace"), signal.Signals(number).name
         tell(f"sent {what} to process {process.pid} ({name}), which a worker has started", logging.WARNING)
 
 
 class WorkerProcesses:
-    """See ``Processes``. No worker is reaped here, because PyTorch does that."""
+    """Create it before the workers start, and add ``environment`` to theirs.
+
+    Workers are named by their local ranks. None is reaped here, because PyTorch does that.
+    """
 
     def __init__(self, round_guard: Guard, store_port: int | None = None) -> None:
         self._store_port = store_port
         self.exit_codes: dict[int, int | None] = {}
+        """The workers that have ended, in that order. A code is negative for a signal, and None if it is unknown."""
         self._token = guard.create_token()
         self._pids: dict[int, int] = {}
         self._descriptors: dict[int, int] = {}
         self._error_files: Mapping[int, str] = {}
         self._all_pids: Mapping[int, int] = {}
         self._history = SignalHistory()
-        self._groups: dict[int, int] = {}
-        """Each worker's process group. Functions share that of the agent."""
         self._sessions: set[int] = set()
         self._reaped_at = -math.inf
         self._survivors: set[int] = set()
@@ -86,8 +88,8 @@ class WorkerProcesses:
         self._owed_signal = 0
         self._signalled: set[int] = set()
         self._is_released = self._has_left_processes = False
-        self._unguarded: set[int] | None = None
-        """The workers and scripts that the guard leaves to the next launch, once it is dismissed."""
+        self._named: set[int] = set()
+        """The workers, scripts and wrappers that the guard knows."""
         self._family = ProcessFamily(self._token, os.getpid())
         self._guard = round_guard
         self._guard.tell("round", self._token)
@@ -95,32 +97,36 @@ class WorkerProcesses:
 
     @property
     def running(self) -> set[int]:
+        """The workers that had not ended at the last ``wait``."""
         return set(self._pids)
 
     @property
     def has_expired(self) -> bool:
+        """Whether the guard has killed the workers, because their lifetime was over."""
         return self._guard.has_expired(self._token)
 
     def environment(self, local_rank: int) -> dict[str, str]:
         return {GUARD_VARIABLE: str(self._token), **self._hooks.environment(local_rank)}
 
     def kill_at(self, kill_time: float | None) -> None:
+        """Have the guard kill the workers at this monotonic time, or never. It is too late once it has done so."""
         self._guard.set_deadline(math.inf if kill_time is None else kill_time)
 
     def dismiss_guard(self) -> None:
+        """From now on, neither the agent's death nor the end of their lifetime kills the processes."""
         self._guard.tell("round", 0)
         while self._kernel_kills:
             self._kernel_kills.pop().cancel()
-        self._unguarded = set()
-        self._tell_of_unguarded()
+        self._named = set()
+        self._name_scripts()
 
-    def _tell_of_unguarded(self) -> None:
-        if self._unguarded is not None and not self._is_released:
-            self._hooks.receive()
-            pids = {*self._pids.values(), *self._hooks.list_scripts()}
-            if pids != self._unguarded:
-                self._unguarded = pids
-                self._guard.tell("leave", *{it.pid for pid in pids for it in procfs.list_lineage(pid)})
+    def _name_scripts(self) -> None:
+        self._hooks.receive()
+        workers, scripts = set(self._pids.values()), self._hooks.list_scripts() | self._hooks.list_wrappers()
+        if workers | scripts != self._named and not self._is_released:
+            self._named = workers | scripts
+            # Another process may have the id of a wrapper that has ended.
+            self._guard.tell("scripts", *workers | (scripts & self._family.find(workers)))
 
     def take_over(self, pids: Collection[int]) -> None:
         """Watch a dead agent's workers, which only a stop will end. A script gets its signal with its wrapper."""
@@ -131,6 +137,7 @@ class WorkerProcesses:
         self.release()
 
     def begin_stop(self, timeout_s: float, number: int = 0) -> None:
+        """Leave the processes this time even if the agent dies. Those that lack the signal then get it at once."""
         self._owed_signal = number
         self._guard.begin_stop(timeout_s)
         self._tell_of_owed_signal()
@@ -145,13 +152,12 @@ class WorkerProcesses:
 
     def watch(self, pids: Mapping[int, int], error_files: Mapping[int, str]) -> None:
         self._pids, self._error_files = dict(pids), error_files
-        self._all_pids = dict(pids)
+        self._all_pids, self._named = dict(pids), set(pids.values())
         self._hooks.worker_sessions = self._sessions
         self._guard.tell("workers", *pids.values())
         for local_rank, pid in pids.items():
             self._family.mark(pid)
-            self._groups[local_rank] = process.group if (process := guard.read_process(pid)) else pid
-            self._sessions.add(process.session if process else pid)
+            self._sessions.add(process.session if (process := guard.read_process(pid)) else pid)
             with suppress(ProcessLookupError):
                 self._kernel_kills.append(KillOnAgentDeath(pid))
             with suppress(AttributeError, OSError):  # Before Linux 5.3, an exit is seen at the end of a wait.
@@ -160,11 +166,11 @@ class WorkerProcesses:
             self._family.mark(pid)
 
     def wait(self, seconds: float, alarms: Collection[int] = ()) -> None:
+        """Sleep until a worker ends or a descriptor in ``alarms`` is readable, but for this long at most."""
         poller = select.poll()
         for descriptor in (*self._descriptors.values(), *alarms):
             poller.register(descriptor, select.POLLIN)
         ready = {descriptor for descriptor, _ in poller.poll(1000 * seconds)}
-        self._hooks.receive()
         for local_rank, pid in list(self._pids.items()):
             try:
                 if (status := os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:
@@ -173,26 +179,30 @@ class WorkerProcesses:
             except ChildProcessError:  # It was reaped already, or it is the child of a fork server.
                 if self._descriptors.get(local_rank) in ready or not os.path.exists(f"/proc/{pid}"):
                     self._note_exit(local_rank, None)
-        self._tell_of_unguarded()
+        self._name_scripts()
         if self._pids and time.monotonic() > self._reaped_at + LISTING_INTERVAL_S and orphans.has_ended_child():
             self._reaped_at = time.monotonic()
             self._reap_orphans_of_all_rounds()
 
     def keep(self, local_rank: int) -> None:
+        """Take a parked worker and its descendants out of the round, without an exit code. Nothing here ends them."""
         pid = self._pids[local_rank]
         self._family.kept.add(pid)
         self._kept_pids |= {pid, self._hooks.pid_of(local_rank) or pid}
         self._stop_watching(local_rank)
 
     def exit_alarms(self) -> list[int]:
+        """Return descriptors that become readable when a worker begins to exit, which is before ``wait`` sees it."""
         return self._hooks.descriptors()
 
     def catches(self, local_rank: int, number: int) -> bool:
+        """Does the kernel show a handler of this worker for the signal?"""
         return procfs.catches(self._hooks.pid_of(local_rank) or self._pids[local_rank], number)
 
     def send_signal(
         self, local_rank: int, number: int, *, spares_children: bool = False, spares_forks: bool = False
     ) -> None:
+        """Signal a worker and its process group. ``spares_forks`` concerns only the forks that catch the signal."""
         worker, script = self._pids[local_rank], self._hooks.pid_of(local_rank)
         if spares_children:
             for pid in {worker, script or worker}:
@@ -209,6 +219,7 @@ class WorkerProcesses:
         self._tell_of_owed_signal(local_rank)
 
     def note_stop(self, first_failed: int | None) -> None:
+        """Note what the workers have started so far. ``first_failed`` is a local rank."""
         stopped = descendants.choose_stopped_groups(self._all_pids, self.exit_codes, first_failed)
         living = list(map(_describe, self._family.list_members(set(self._pids.values()))))
         self._history = descendants.note_stop(self._history, [self._all_pids[each] for each in stopped], living)
@@ -240,22 +251,24 @@ class WorkerProcesses:
             return _describe(process)._replace(
                 is_cleaner=guard.is_cleaner(process.pid),
                 is_attached=is_attached,
-                has_loaded_torch=is_attached and not process.is_fork and procfs.has_loaded_torch(process.pid),
+                has_loaded_torch=is_attached and not process.is_fork and guard.has_loaded_torch(process.pid),
                 uses_store=any(it.remote_port == self._store_port for it in connections.get(process.pid, ())),
             )
 
         self._hooks.receive()
         scripts = self._hooks.list_scripts() | self._hooks.list_wrappers()
-        exit_codes = {group: self.exit_codes.get(rank, -SIGKILL) for rank, group in self._groups.items()}
-        self._history = descendants.find_trainers(self._history, list(map(describe, members)), scripts, exit_codes)
+        if self._family.sessions:  # No hook tells which processes in the groups of a dead agent's workers are scripts.
+            scripts |= self._history.earlier
+        self._history = descendants.find_trainers(self._history, list(map(describe, members)), scripts)
         return connections
 
     def signal_leftover(self, pid: int, number: int) -> None:
         self._history = self._history._replace(signalled=self._history.signalled | {pid})
-        _tell_of_signal(guard.read_process(pid), number)
+        tell_of_signal(guard.read_process(pid), number)
         _deliver(Delivery(pid, number))
 
     def kill(self, *, ends_trainers: bool = True) -> None:
+        """Kill the running workers with their groups, and the leftovers that may train. Wait until they have ended."""
         workers = set(self._pids.values())
         living = {it.pid: it for it in self._family.list_members(workers) if it.is_alive}
         self._find_trainers(list(living.values()))
@@ -269,7 +282,7 @@ class WorkerProcesses:
                 return False
             if process.pid not in told and not guard.is_cleaner(process.pid):
                 told.add(process.pid)
-                _tell_of_signal(process, SIGKILL)
+                tell_of_signal(process, SIGKILL)
             return True
 
         if survivors := self._family.kill(workers, is_meant):
@@ -280,6 +293,7 @@ class WorkerProcesses:
         return self._hooks.read_status()
 
     def read_samples(self) -> dict[int, Sample]:
+        """Return a sample of each worker whose hook is connected."""
         statuses = self.read_status()
         counts = [status.collectives for status in statuses.values()]
         if any(counts) and counts == self._counts and time.monotonic() > self._listed_at + LISTING_INTERVAL_S:
@@ -299,6 +313,7 @@ class WorkerProcesses:
                 yield file._replace(local_rank=local_ranks.get(pid))
 
     def find_device_holders(self, devices: Collection[str]) -> set[int]:
+        """Return the processes of the round that may hold one of these kinds of device. It works after ``close``."""
         holders = {process.pid for process in map(guard.read_process, self._survivors) if process and process.is_alive}
         if "cuda" in devices:
             holders |= self._gpus.find_holders({*self._all_pids.values(), *self._hooks.pids()} - self._kept_pids)
@@ -308,16 +323,19 @@ class WorkerProcesses:
         return self._hooks.read_stacks(local_ranks)
 
     def read_traceback(self, local_rank: int) -> str:
+        """Return the traceback that ``@record`` has written for a worker, or ""."""
         with suppress(OSError, ValueError, LookupError, TypeError):
             recorded = json.loads(Path(self._error_files[local_rank]).read_bytes())
             return str(recorded["message"]["extraInfo"]["py_callstack"])
         return ""
 
     def release(self) -> None:
+        """Let the processes that the workers have left behind go on, beyond the end of the agent."""
         self._is_released = True
         self.dismiss_guard()
 
     def close(self) -> None:
+        """Kill the workers and the leftovers that may train, unless they were released."""
         self.wait(0)
         if not self._is_released:
             self.kill()

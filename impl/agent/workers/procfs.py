@@ -109,12 +109,6 @@ def list_lineage(pid: int) -> list[Process]:
     return lineage if pid == os.getpid() else lineage[:1]
 
 
-def has_loaded_torch(pid: int) -> bool:
-    with suppress(OSError):
-        return b"/libtorch" in Path(f"/proc/{pid}/maps").read_bytes()
-    return False
-
-
 def list_held_processes(pid: int) -> list[int]:
     """Return the living processes of which this one has a pidfd, by their ids in the caller's namespace."""
     held = (int(_read_fields(pid, f"fdinfo/{name}").get(b"Pid", 0)) for name in _read_descriptors(pid))

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from rallypoint.impl.agent.workers.channels import Channel
 from rallypoint.impl.agent.workers.failures import read_symptom, status_from_traceback
 from rallypoint.impl.agent.workers.hangs import WorkerWatch
-from rallypoint.impl.agent.workers.interface import Processes
+from rallypoint.impl.agent.workers.processes import WorkerProcesses
 from rallypoint.impl.core.log import tell
 from rallypoint.model.agent.job.evidence import MAX_MESSAGE_LENGTH, OWN, WAITED, Evidence, Failure
 from rallypoint.model.agent.job.holders import Holding
@@ -51,7 +51,11 @@ class LocalWorkers:
     """
 
     def __init__(
-        self, processes: Processes, first_rank: int, watch: WorkerWatch, channels: Mapping[int, Channel] | None = None
+        self,
+        processes: WorkerProcesses,
+        first_rank: int,
+        watch: WorkerWatch,
+        channels: Mapping[int, Channel] | None = None,
     ) -> None:
         self.processes = processes
         self._first_rank = first_rank
@@ -98,7 +102,7 @@ class LocalWorkers:
         return self._watch.advances
 
     def wait(self, seconds: float, alarms: Sequence[int] = (), *, is_job_ending: bool = False) -> None:
-        """Sleep as ``Processes.wait`` does. Then look for failures, and log them."""
+        """Sleep as ``WorkerProcesses.wait`` does. Then look for failures, and log them."""
         self.processes.wait(seconds, [*self._channel_alarms(), *alarms])
         self._log_failures()
         self._note_leaving()

@@ -21,7 +21,6 @@ from rallypoint.model.agent.workers.stopping import SIGKILL, Leftover
 UNIT_OF_WORK = Usage(cpu_s=0.2, read_bytes=1 << 20, written_bytes=1 << 11)
 """A leftover is idle while it uses less than this in ``leftover_idle_s``. One that logs a line each second is idle."""
 SHELLS = (b"sh", b"ash", b"bash", b"dash", b"zsh")
-PYTHON_PREFIXES = (b"python", b"pt_")  # Some versions of PyTorch rename their processes.
 
 
 class Process(NamedTuple):
@@ -70,7 +69,9 @@ class SignalHistory(NamedTuple):
     groups: frozenset[int] = frozenset()
     """The process groups whose worker has had a signal."""
     earlier: frozenset[int] = frozenset()
-    """What a signal to its group has ended or would have, and the wrappers that were seen above a trainer."""
+    """What was in a group when that got its signal, or when PyTorch's agent would have sent one."""
+    wrappers: frozenset[int] = frozenset()
+    """The trainers so far, and what was seen above them."""
     trainers: frozenset[int] = frozenset()
     """What ``find_trainers`` has last found."""
 
@@ -93,12 +94,12 @@ def signal_group(
     newly_signalled = plain - history.signalled
     known = {process.pid for process in everyone if process.parent in newly_signalled} | spared
     groups = {process.group for process in everyone if process.pid == process.group == worker} - history.groups
-    history = SignalHistory(
-        history.signalled | plain,
-        history.spared | spared,
-        history.known | known,
-        history.groups | groups,
-        history.earlier | {process.pid for process in everyone if process.group in groups},
+    history = history._replace(
+        signalled=history.signalled | plain,
+        spared=history.spared | spared,
+        known=history.known | known,
+        groups=history.groups | groups,
+        earlier=history.earlier | {process.pid for process in everyone if process.group in groups},
     )
     if len(plain) == len(group):
         return history, (Delivery(worker, number, includes_group=True),)
@@ -110,16 +111,16 @@ def choose_stopped_groups(
 ) -> set[int]:
     """Return the workers whose groups PyTorch's agent would signal: it acts on the first failure, and stops the rest.
 
-    Ours lets a victim of that failure exit by itself. Its group must end all the same, or a server in it would keep
-    the next round from its port.
+    Ours lets a victim of that failure exit by itself. Its group needs the signal all the same, or a server in it
+    would keep the next round from its port.
     """
     return {each for each in local_ranks if each != first_failed and exit_codes.get(each) != 0}
 
 
 def note_stop(history: SignalHistory, groups: Collection[int], living: Sequence[Process]) -> SignalHistory:
-    """Note that the present members of these groups have to end, unless a handler may already have started some."""
-    doomed = {it.pid for it in living if it.group in groups and it.group not in history.groups}
-    return history._replace(earlier=history.earlier | doomed)
+    """Note that the present members of these groups are due a signal, unless a handler may have started some."""
+    due = {it.pid for it in living if it.group in groups and it.group not in history.groups}
+    return history._replace(earlier=history.earlier | due)
 
 
 def note_leftovers(history: SignalHistory, living: Sequence[Process]) -> SignalHistory:
@@ -144,33 +145,28 @@ def choose_scripts(programs: Sequence[Program]) -> set[int]:
     return {each.pid for each in programs if each.status.collectives or ratings[each.pid] == best[each.local_rank]}
 
 
-def find_trainers(
-    history: SignalHistory, living: Sequence[Process], scripts: Collection[int], exit_codes: Mapping[int, int | None]
-) -> SignalHistory:
-    """Note in the history which descendants may train. ``exit_codes`` has the workers, by their process groups.
+def find_trainers(history: SignalHistory, living: Sequence[Process], scripts: Collection[int]) -> SignalHistory:
+    """Note in the history which descendants may train.
 
     * A script, a program that is connected to the workers' store, and the wrappers above these.
-    * A process that a signal to its worker's group has not ended. What a handler starts later does not count.
-    * Elsewhere in a worker's session: a program that has loaded torch and its wrappers, a copy of the worker, and any
-      Python program if the worker was killed, because that worker may have been its wrapper.
+    * In a worker's session: a copy of the worker, and a program that has loaded torch with its wrappers. What the
+      worker's signal handler has started does not count.
     * The children that all these have in their own groups, such as a trainer that a wrapper has started again.
     """
     members = {process.pid: process for process in living if not process.is_cleaner}
-    attached = [it for it in members.values() if it.is_attached and it.group not in history.groups]
+    earlier = history.earlier.intersection(members)
+    attached = [it for it in members.values() if it.is_attached]
+    attached = [it for it in attached if it.group not in history.groups or {it.pid, it.parent} & earlier]
     wrapped = [it.pid for it in members.values() if it.pid in scripts or (it.uses_store and not it.is_fork)]
     wrapped += [it.pid for it in attached if it.has_loaded_torch and not it.is_fork]
     for pid in wrapped:
         wrapped += {members[pid].parent} & members.keys()
-    earlier = history.earlier.union(wrapped)
-    found = list(earlier & members.keys())
-    for process in attached:
-        was_wrapped = (exit_codes.get(process.group) or 0) < 0 and process.name.startswith(PYTHON_PREFIXES)
-        if was_wrapped or (process.is_fork and process.name not in SHELLS):
-            found.append(process.pid)
+    wrappers = history.wrappers.union(wrapped).intersection(members)
+    found = [*wrappers, *(it.pid for it in attached if it.is_fork and it.name not in SHELLS)]
     for pid in found:
         children = {it.pid for it in members.values() if it.parent == pid and it.group == members[pid].group}
         found += children.difference(found)
-    return history._replace(earlier=earlier, trainers=frozenset(found))
+    return history._replace(earlier=earlier, wrappers=wrappers, trainers=frozenset(found))
 
 
 def describe_leftover(history: SignalHistory, process: Process, usage: Usage, *, catches_sigterm: bool) -> Leftover:
@@ -183,4 +179,5 @@ def describe_leftover(history: SignalHistory, process: Process, usage: Usage, *,
         work=sum(used / unit for used, unit in zip(usage, UNIT_OF_WORK, strict=True)),
         may_run_inherited_handler=process.is_fork and catches_sigterm and not process.only_loads_data,
         may_train=process.pid in history.trainers,
+        is_due_signal=process.pid in history.earlier,
     )

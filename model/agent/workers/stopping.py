@@ -121,6 +121,8 @@ class Leftover(NamedTuple):
     unsent_bytes: int = 0
     """What waits on its connections. This keeps changing during an upload, but not once the peer is lost."""
     may_train: bool = False
+    is_due_signal: bool = False
+    """Whether PyTorch's agent would send it SIGTERM, with its process group."""
 
     def has_worked_since(self, earlier: Leftover | None) -> bool:
         work, unsent_bytes = (earlier.work, earlier.unsent_bytes) if earlier else (0.0, 0)
@@ -257,7 +259,7 @@ def step_stop(state: StopState, survey: Survey, now: float) -> StopStep:
     for number, has_handler in (SIGTERM, False), (SIGKILL, True):
         if pids := frozenset(it.pid for it in chosen if it.may_run_inherited_handler == has_handler):
             actions.append(SignalLeftovers(pids, number))
-    if are_idle and not must_end:
+    if are_idle and not (must_end or chosen):
         return StopStep(state, tuple(actions))
     if now > state.began_at + Limits.slow_stop_s and not state.has_told:
         state = state._replace(has_told=True)
@@ -323,8 +325,8 @@ def _choose_leftovers(
     has_worked = any(it.has_worked_since(state.idle_leftovers.get(it.pid)) for it in leftovers)
     idle_since = now if state.idle_since is None or has_worked else state.idle_since
     are_idle = now - idle_since >= Limits.leftover_idle_s and not survey.has_files
-    candidates = [it for it in leftovers if it.only_loads_data or (it.may_train and state.stop.ends_trainers)]
-    candidates = [it for it in candidates if not it.was_signalled]
+    due = [it for it in leftovers if it.may_train or it.is_due_signal] if state.stop.ends_trainers else []
+    candidates = [it for it in leftovers if (it.only_loads_data or it in due) and not it.was_signalled]
     if is_late:
         chosen = [leftover for leftover in candidates if not leftover.may_run_inherited_handler]
     elif are_idle:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from samples import slow_except
 from scripts import ScriptJob
 from torch.distributed.elastic import events, metrics
 
@@ -20,6 +21,7 @@ pytestmark = pytest.mark.ci
 GUIDE = Path(__file__).parents[3] / "docs/guides/migration.md"
 OUR_VARIABLES = {"RALLYPOINT_ROUND", "RALLYPOINT_FAILURE_COUNT", "RALLYPOINT_GUARD"}
 VARYING = {"MASTER_PORT", "TORCHELASTIC_ERROR_FILE", "TMPDIR"}
+CASES = ("fail finish", "fail fail", "SIGTERM", "fail SIGUSR1")
 SCRIPT = """
     for number in signal.SIGTERM, signal.SIGUSR1:
         signal.signal(number, lambda number, _: (say("signalled", number=number), os._exit(5)))
@@ -100,7 +102,7 @@ def without_log_prefixes(blocks):
     return [re.findall(r"\w+=\S.*", "\n".join(block)) for block in blocks]
 
 
-@pytest.mark.parametrize("case", ["finish", "fail finish", "fail fail", "SIGTERM", "fail SIGUSR1"])
+@pytest.mark.parametrize("case", slow_except(CASES, "fail finish", "fail fail", "SIGTERM"))
 @isolated(200)
 def test_workers_and_observers_see_what_they_see_under_c10d(case):
     theirs, ours = run_case("c10d", case), run_case(C10D, case)

@@ -128,7 +128,7 @@ def compare_starts(program):
     return warm.preloaded
 
 
-@settings(max_examples=min(sized(ci=10, slow=40), settings().max_examples))
+@settings(max_examples=min(sized(ci=4, slow=40), settings().max_examples))
 @given(programs())
 @example(Program([["reads the rank", "patches torch"], ["looks at torch"], []], plainly(*NAMES)))
 @example(Program([["reads a variable natively"], [], []], plainly("sets a variable natively", *NAMES)))

@@ -15,18 +15,23 @@ from pathlib import Path
 
 import pytest
 from driver_contracts.scripts import WRAPPER
-from scripts import ScriptJob
+from scripts import ScriptJob, needs_option
 from test_processes import is_alive
+from test_stopping import kill_agent_and_leave_workers
 
 from rallypoint.impl.agent.workers import guard
 from rallypoint.impl.agent.workers.fencing import Guard
 from rallypoint.impl.agent.workers.guard import RLIMIT_LOCKS
+from rallypoint.impl.agent.workers.hooks import startup_path
 from rallypoint.impl.agent.workers.processes import WorkerProcesses
+from rallypoint.model.agent.workers import saves
 from rallypoint.testing.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
+LOAD_TORCH = "import mmap; file = open('libtorch.so', 'a+b'); file.truncate(1); library = mmap.mmap(file.fileno(), 1)"
+"""This looks like an import of torch from outside, and takes no time."""
 
 
 @pytest.mark.parametrize("event", ["the worker dies", "a node joins"])
@@ -42,7 +47,7 @@ def test_a_fork_runs_an_inherited_handler_only_where_it_would_under_torchrun(eve
         wait_for("fail")
         os._exit(1)
     """
-    job = ScriptJob(C10D, "1:2", "--max-restarts=1").runs(script, "A")
+    job = ScriptJob(C10D, "1:2", "--max-restarts=1").runs(script, "A", conf="last_call_timeout=1")
     forks = job.hears("forked")
     job.start("B") if event == "a node joins" else job.touch("fail")
     job.hears("restarted")
@@ -71,7 +76,7 @@ def test_a_restart_waits_for_an_upload_that_awaits_the_end_of_its_worker_but_not
 
 
 @isolated(120)
-def test_a_node_that_leaves_ends_what_may_train_but_not_an_upload_that_its_handler_has_started():
+def test_a_node_that_leaves_ends_a_fork_but_no_upload_that_ignores_its_signal_or_that_its_handler_has_started():
     script = """
         import subprocess
         if RANK == 0:
@@ -79,22 +84,20 @@ def test_a_node_that_leaves_ends_what_may_train_but_not_an_upload_that_its_handl
         def upload(*_):
             say("uploading", pid=subprocess.Popen(["/bin/sleep", "100"]).pid), os._exit(1)
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        trainer = subprocess.Popen(["/bin/sleep", "100"])
+        early, fork = subprocess.Popen(["/bin/sleep", "100"]), os.fork()
+        fork or time.sleep(100)
         signal.signal(signal.SIGTERM, upload)
-        say("started", trainer=trainer.pid), time.sleep(100)
+        say("started", fork=fork, upload=early.pid), time.sleep(100)
     """
     os.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = "5"
-    job = ScriptJob(C10D, "1:2").runs(script, "A")
+    job = ScriptJob(C10D, "1:2").runs(script, "A", conf="last_call_timeout=1")
     job.hears("hosting")
     job.start("B")
     (worker,) = job.hears("started")
     job.send_signal("B", signal.SIGTERM)
     job.until(lambda: "B" in job.exit_codes())
     (upload,) = job.said("uploading")
-    survivors = [pid for pid in (worker["trainer"], upload["pid"]) if is_alive(pid)]
-    for pid in survivors:
-        os.kill(pid, signal.SIGKILL)
-    assert survivors == [upload["pid"]]
+    assert list(map(is_alive, (worker["fork"], worker["upload"], upload["pid"]))) == [False, True, True]
 
 
 @isolated(120)
@@ -119,9 +122,8 @@ def test_a_stop_waits_for_an_upload_from_memory_through_a_slow_connection():
         assert received.result() == 12 << 20
 
 
-@pytest.mark.parametrize("limit", [resource.RLIM_INFINITY, 1024])
 @isolated(120)
-def test_a_restart_ends_a_detached_trainer_and_leaves_uploads_and_a_submitted_job(limit):
+def test_a_restart_ends_a_detached_trainer_and_leaves_uploads_and_a_submitted_job():
     script = """
         import socket, subprocess
         if ROUND > 1:
@@ -134,7 +136,7 @@ def test_a_restart_ends_a_detached_trainer_and_leaves_uploads_and_a_submitted_jo
         sys.exit(1)
     """
     job = ScriptJob(C10D, "1", "--max-restarts=1").runs(
-        script, "A", prepare=lambda: resource.setrlimit(RLIMIT_LOCKS, (limit, limit))
+        script, "A", prepare=lambda: resource.setrlimit(RLIMIT_LOCKS, (1024, 1024))
     )
     (worker,) = job.hears("started")
     with subprocess.Popen(["sleep", "100"], env=worker["environment"]) as submitted:
@@ -154,11 +156,11 @@ def test_a_restart_ends_a_detached_trainer_and_leaves_uploads_and_a_submitted_jo
 
 @isolated(120)
 def test_a_restart_ends_a_wrappers_trainer_that_has_no_hook_and_leaves_its_python_upload():
-    script = """
+    script = f"""
         if ROUND > 1:
             say("restarted"), wait_for("finish"), sys.exit()
         if sys.argv[1] == "trainer":
-            import torch
+            {LOAD_TORCH}
         say(sys.argv[1])
         sys.argv[1] == "preparation" or wait_for("finish")
     """
@@ -178,15 +180,66 @@ def test_a_restart_ends_a_wrappers_trainer_that_has_no_hook_and_leaves_its_pytho
     job.ends(A=0)
 
 
+@needs_option("--shutdown-timeout")
+@pytest.mark.parametrize("event", ["a restart", "a relaunch"])
+@isolated(120)
+def test_a_trainer_that_its_wrapper_has_started_again_ends_and_the_wrappers_upload_stays(event):
+    script = """
+        if sys.argv[1] == "trainer" and not os.path.exists("crash"):
+            say("first try"), wait_for("crash"), sys.exit(1)
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        say(sys.argv[1]), wait_for("finish")
+    """
+    job = ScriptJob(C10D, "1", "--max-restarts=1", "--shutdown-timeout=1").runs(script, "")
+    run = f"{sys.executable} train.py"
+    retries = f"until [ -e go ]; do sleep 0.1; done; until {run} trainer; do sleep 0.1; done"
+    job.command = ["sh", "-c", f"[ -e go ] && exec {run} successor; setsid {run} upload & {retries}"]
+    job.start("A", "--rdzv-id=none")
+    (upload,) = job.hears("upload")
+    job.touch("go")
+    (first,) = job.hears("first try")
+    wrapper = guard.read_process(first["pid"]).parent
+    if event == "a relaunch":
+        kill_agent_and_leave_workers(job, "A", first["pid"])
+    job.touch("crash")
+    (trainer,) = job.hears("trainer")
+    if event == "a relaunch":
+        job.start("A2", "--rdzv-id=none", prepare=lambda: setattr(saves, "ORPHAN_PAUSE_S", 0))
+    else:
+        os.kill(wrapper, signal.SIGTERM)
+    job.hears("successor")
+    assert list(map(is_alive, (wrapper, trainer["pid"], upload["pid"]))) == [False, False, True]
+
+
+@isolated(120)
+def test_of_a_killed_workers_python_programs_only_one_with_torch_ends_and_a_successful_workers_all_stay():
+    script = f"""
+        import subprocess
+        def start(code):
+            command = [sys.executable, "-S", "-c", code + "; import time; print(flush=True); time.sleep(100)"]
+            (child := subprocess.Popen(command, stdout=subprocess.PIPE)).stdout.readline()
+            return child.pid
+        say("started", children=[start({LOAD_TORCH!r}), start("pass")]), wait_for("finish")
+    """
+    job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A")
+    (first,) = job.hears("started")
+    os.kill(first["pid"], signal.SIGKILL)
+    (second,) = job.hears("started", round=2)
+    job.touch("finish")
+    job.ends(A=0)
+    assert list(map(is_alive, first["children"] + second["children"])) == [False, True, True, True]
+
+
 @isolated(120)
 def test_a_restart_ends_the_server_of_a_worker_that_has_failed_second_as_torchrun_does():
     script = """
-        import subprocess, torch.distributed
+        import subprocess
         if ROUND > 1:
             say("restarted"), wait_for("finish"), sys.exit()
         say("started", child=subprocess.Popen(["/bin/sleep", "100"]).pid)
         if RANK:
             wait_for("exit"), os._exit(1)
+        import torch.distributed
         try:
             raise RuntimeError("[gloo] Connection closed by peer")
         except RuntimeError:
@@ -349,6 +402,84 @@ def test_the_end_of_a_wrapped_worker_leaves_no_process_and_no_shared_memory(end)
             block.unlink(missing_ok=True)
 
 
+SAYS = "import os, sys, time; os.write(1, f'{sys.argv[1]} {os.getpid()}\\n'.encode()); time.sleep(300)"
+
+
+class WrappedWorker:
+    """A shell script below a small agent. Each of its programs prints its name and its id."""
+
+    def __init__(self, folder):
+        self.folder, self.pids = folder, {}
+        (folder / "plain.py").write_text(SAYS)
+        (folder / "heavy.py").write_text(f"{LOAD_TORCH}; {SAYS}")
+
+    def start(self, *lines):
+        command = [sys.executable, "-c", AGENT, "sh", "-c", "\n".join(lines), sys.executable]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with (self.folder / "log").open("w") as log:
+            self.agent = subprocess.Popen(command, cwd=self.folder, stderr=log, text=True, **pipes)
+
+    def hear(self, count):
+        self.pids |= {name: int(pid) for name, pid in (self.agent.stdout.readline().split() for _ in range(count))}
+
+    def let_agent(self, act):
+        print(f"processes.wait(0); {act}", file=self.agent.stdin, flush=True)
+
+    def is_killed_but_for(self, *names):
+        doomed, log = [pid for name, pid in self.pids.items() if name not in names], self.folder / "log"
+        assert wait_until(lambda: all(f"killed process {pid} " in log.read_text() for pid in doomed), 60)
+        assert wait_until(lambda: not any(map(is_alive, doomed)), 60)
+        return all(is_alive(self.pids[name]) for name in names)
+
+    def close(self):
+        with self.agent:
+            self.agent.kill()
+            for pid in filter(is_alive, self.pids.values()):
+                os.kill(pid, signal.SIGKILL)
+
+
+HOOKED = f'PYTHONPATH={startup_path()} "$0"'
+
+
+@pytest.mark.parametrize("end", ["the agent dies", "the lifetime is over"])
+def test_the_guard_kills_and_logs_what_may_train_and_leaves_a_detached_upload(end, tmp_path):
+    with closing(WrappedWorker(tmp_path)) as worker:
+        worker.start(
+            'echo worker $$; "$0" -S plain.py attached &',
+            'setsid "$0" -S plain.py upload &',
+            f"setsid env {HOOKED} plain.py script &",
+            """setsid sh -c 'echo wrapper $$; setsid "$0" -S heavy.py trainer; sleep 300' "$0" & wait""",
+        )
+        worker.hear(6)
+        worker.let_agent(ENDS[end])
+        assert worker.is_killed_but_for("upload")
+
+
+def test_the_guard_leaves_an_upload_that_has_begun_before_the_script(tmp_path):
+    with closing(WrappedWorker(tmp_path)) as worker:
+        worker.start(
+            f"echo wrapper $$; setsid env {HOOKED} plain.py upload &",
+            f"until [ -e go ]; do sleep 0.1; done; until {HOOKED} plain.py trainer; do sleep 1; done",
+        )
+        worker.hear(2)
+        worker.let_agent("open('go', 'w').close(); exec(input())")
+        worker.hear(1)
+        worker.let_agent(KILL_AGENT)
+        assert worker.is_killed_but_for("upload")
+
+
+def test_the_guard_kills_a_detached_wrapper_between_two_tries_of_its_script(tmp_path):
+    with closing(WrappedWorker(tmp_path)) as worker:
+        worker.start(
+            f"""setsid sh -c 'until {HOOKED} plain.py trainer; do echo wrapper $$; sleep 300; done' "$0" & wait"""
+        )
+        worker.hear(1)
+        worker.let_agent(f"os.kill({worker.pids.pop('trainer')}, signal.SIGKILL); exec(input())")
+        worker.hear(1)
+        worker.let_agent(KILL_AGENT)
+        assert worker.is_killed_but_for()
+
+
 def test_workers_are_killed_without_a_read_of_their_memory(monkeypatch):
     """Such a read waits for a lock, which a worker that hangs in a device driver may hold forever."""
     opened = set()
@@ -371,9 +502,11 @@ def test_a_killed_worker_leaves_no_shared_tensor():
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True) as worker:
         block = Path("/dev/shm" + worker.stdout.readline().strip())
         try:
-            existed = block.is_file()
-            guard.ProcessFamily(guard.create_token(), os.getpid()).doom([worker.pid])
-            assert existed
+            was_loaded = block.is_file() and guard.has_loaded_torch(worker.pid)
+            round = guard.Round(guard.create_token(), os.getpid())
+            round.workers = [worker.pid]
+            round.doom(b"the test is over")
+            assert was_loaded
             assert wait_until(lambda: not block.exists(), 30)
         finally:
             block.unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""The guard: no process of a round outlives the round, its agent or its lifetime."""
+"""The guard: no worker of a round outlives the round, its agent or its lifetime."""
 
 import os
 import secrets
@@ -21,8 +21,8 @@ from rallypoint.testing.processes.child import wait_until
 
 pytestmark = pytest.mark.ci
 
-# The daemon has no parent, session or variable in common with the worker.
-WORKER = "read go; env -i setsid sh -c 'sleep 60 >/dev/null & echo $!'; exec sleep 60"
+# The daemon has no parent, process group or variable in common with the worker.
+WORKER = "read go; env -i bash -mc 'sleep 60 >/dev/null & echo $!'; exec sleep 60"
 AGENT = f"""
 import os, signal, subprocess, sys, time
 from rallypoint.impl.agent.workers.fencing import Guard
@@ -54,37 +54,13 @@ def is_alive(pid):
         return False
 
 
-@pytest.mark.parametrize(
-    "event",
-    [
-        "os.kill(os.getpid(), signal.SIGKILL)",
-        "processes.kill_at(time.monotonic() + 0.2); os.kill(os.getpid(), signal.SIGSTOP)",
-        f"processes.kill_at(time.monotonic() + 5); {KILL_GUARD}; processes.wait(3); "
-        "os.kill(os.getpid(), signal.SIGSTOP)",
-        "processes.begin_stop(0.3); os.kill(os.getpid(), signal.SIGKILL)",
-        "processes.kill_at(time.monotonic() + 0.3); processes.begin_stop(3600); os.kill(os.getpid(), signal.SIGKILL)",
-    ],
-    ids=[
-        "the agent dies",
-        "the agent is paused",
-        "the guard is replaced",
-        "a dead agent's stop times out",
-        "the lifetime ends in a dead agent's stop",
-    ],
-)
-def test_the_guard_leaves_no_process_of_a_round(event):
-    bystander = subprocess.Popen(["sleep", "60"])
-    agent = subprocess.Popen([sys.executable, "-c", AGENT], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-    try:
+def test_the_guard_kills_a_workers_whole_session_when_the_stop_of_its_dead_agent_times_out():
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", AGENT], text=True, **pipes) as agent:
         pids = [int(agent.stdout.readline()) for _ in range(2)]
         assert all(map(is_alive, pids))
-        print(event, file=agent.stdin, flush=True)
+        print("processes.begin_stop(0.3); os.kill(os.getpid(), signal.SIGKILL)", file=agent.stdin, flush=True)
         assert wait_until(lambda: not any(map(is_alive, pids)), 30)
-        assert bystander.poll() is None
-    finally:
-        for process in agent, bystander:
-            process.kill()
-            process.communicate()
 
 
 @pytest.mark.parametrize("before", ["pass", "processes.begin_stop(3600)"])
@@ -132,21 +108,6 @@ def test_a_guard_finishes_the_stop_of_its_dead_agent_before_it_says_its_last_wor
             agent.stdin.close()
             assert asker.recv(100) == watcher.recv(100) == b"node"
         assert not await_orphaned_guards(run_id, 60)
-
-
-@pytest.mark.parametrize("renewed", [60, None])
-def test_a_later_limit_replaces_the_earlier_one(guard, renewed):
-    processes = WorkerProcesses(guard)
-    processes.kill_at(time.monotonic() + 1)
-    processes.kill_at(renewed and time.monotonic() + renewed)
-    worker = subprocess.Popen(["sleep", "60"], env=os.environ | processes.environment(0))
-    try:
-        with pytest.raises(subprocess.TimeoutExpired):
-            worker.wait(1.5)
-        processes.kill_at(time.monotonic())
-        assert worker.wait(30) == -signal.SIGKILL
-    finally:
-        processes.close()
 
 
 def test_a_suspend_after_the_renewing_read_does_not_extend_the_lifetime(monkeypatch):

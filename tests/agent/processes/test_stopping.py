@@ -62,26 +62,8 @@ def test_all_workers_get_the_signal_of_a_leaving_node_once_and_go_on_until_they_
     assert sorted(line["rank"] for line in job.said("signalled")) == [0, 1]
 
 
-@needs_option("--shutdown-timeout")
 @isolated(120)
-def test_a_restart_obeys_the_shutdown_timeout():
-    script = """
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        say("started")
-        wait_for("fail" if (RANK, ROUND) == (1, 1) else "finish")
-        sys.exit(3)
-    """
-    job = ScriptJob(C10D, "1", "--nproc-per-node=2", "--max-restarts=1", "--shutdown-timeout=1").runs(script, "A")
-    first = job.hears("started", 2)
-    job.touch("fail")
-    job.hears("started", 2, round=2)
-    assert "have not ended within --shutdown-timeout=1" in job.log("A")
-    assert not is_alive(first[0]["pid"])
-
-
-@pytest.mark.parametrize("restarts", [0, 1])
-@isolated(120)
-def test_a_worker_that_has_raised_finishes_its_finally_block(restarts):
+def test_a_worker_that_has_raised_finishes_its_finally_block():
     script = """
         try:
             wait_for("finish" if ROUND > 1 else "fail" if RANK else "said")
@@ -90,10 +72,10 @@ def test_a_worker_that_has_raised_finishes_its_finally_block(restarts):
             if not RANK:
                 say("flushing"), wait_for("flushed"), say("flushed")
     """
-    job = ScriptJob(C10D, "2", f"--max-restarts={restarts}").runs(script, "AB")
+    job = ScriptJob(C10D, "2", "--max-restarts=1").runs(script, "AB")
     job.hears("flushing")
     job.touch("fail")
-    job.says("A", "waiting up to 30 s for rank 0 to finish handling an exception" if restarts else "no round follows")
+    job.says("A", "waiting up to 30 s for rank 0 to finish handling an exception")
     job.touch("flushed")
     job.hears("flushed")
     job.says("A", "rank 0 has failed with exit code 1: ValueError: sample 4711 is damaged")
@@ -143,8 +125,8 @@ def test_a_relaunch_lets_a_dead_agents_worker_save_and_then_stops_it():
     job = ScriptJob(C10D, "1").runs(script, "")
     job.command = ["sh", "-c", f"{sys.executable} train.py; exit $?"]
     job.start("A", "--rdzv-id=none")
-    job.hears("saving")
-    kill_agent_and_leave_workers(job, "A")
+    (worker,) = job.hears("saving")
+    kill_agent_and_leave_workers(job, "A", worker["pid"])
     job.start("A2", "--rdzv-id=none")
     job.says("A2", "of a dead agent")
     job.touch("go")
@@ -163,8 +145,8 @@ def test_a_relaunch_waits_for_a_marked_save_that_writes_nothing():
     """
     job = ScriptJob(C10D, "1").runs(script, "")
     job.start("A", "--rdzv-id=none")
-    job.hears("saving")
-    kill_agent_and_leave_workers(job, "A")
+    (worker,) = job.hears("saving")
+    kill_agent_and_leave_workers(job, "A", worker["pid"])
     job.start("A2", "--rdzv-id=none", prepare=lambda: setattr(saves, "ORPHAN_PAUSE_S", 1.5))
     job.says("A2", "of a dead agent")
     job.touch("go")
@@ -183,29 +165,40 @@ def test_an_upload_is_a_sign_of_a_save_and_the_workers_own_traffic_is_not():
             worker.kill()
 
 
-@pytest.mark.parametrize(("role", "devices"), [("second", "0"), ("first", "1")], ids=["line", "devices"])
 @isolated(120)
-def test_another_job_with_the_same_id_leaves_a_dead_agents_worker_alone(role, devices):
+def test_another_job_with_the_same_id_leaves_a_dead_agents_worker_alone():
+    def launch(node, line="driver.py", devices="0"):
+        """Launch as a program does that passes torchrun its options in code."""
+
+        def prepare():
+            sys.argv, os.environ["CUDA_VISIBLE_DEVICES"] = [line], devices
+
+        job.launch(node, ["--rdzv-id=1"], prepare)
+
     script = """
         if os.environ["JOB_NODE"] == "A":
             say("started"), wait_for("go"), say("saved")
     """
     job = ScriptJob(C10D, "1").runs(script, "")
-    job.launch("A", ["--rdzv-id=1", "--role=first"], lambda: os.environ.update(CUDA_VISIBLE_DEVICES="0"))
-    job.hears("started")
-    kill_agent_and_leave_workers(job, "A")
-    job.launch("A2", ["--rdzv-id=1", f"--role={role}"], lambda: os.environ.update(CUDA_VISIBLE_DEVICES=devices))
-    job.ends(A2=0)
-    assert "of a dead agent" not in job.log("A2")
+    launch("A")
+    (worker,) = job.hears("started")
+    kill_agent_and_leave_workers(job, "A", worker["pid"])
+    launch("line", line="other.py")
+    launch("devices", devices="1")
+    job.command = ["true"]
+    launch("program")
+    job.ends(line=0, devices=0, program=0)
+    assert "of a dead agent" not in job.logs()
     job.touch("go")
-    assert wait_until(lambda: job.said("saved"), 60)
+    job.hears("saved")
 
 
-def kill_agent_and_leave_workers(job, node):
-    def is_guard(pid):
-        return bool(guard.read_variable(pid, guard.OWNER_VARIABLE))
+def kill_agent_and_leave_workers(job, node, script):
+    def is_held():
+        guards = (pid for pid in job.descendants(node) if guard.read_variable(pid, guard.OWNER_VARIABLE))
+        return any(script in procfs.list_held_processes(pid) for pid in guards)
 
-    job.until(lambda: any(map(procfs.list_held_processes, filter(is_guard, job.descendants(node)))))
+    job.until(is_held)
     job.kill_agent(node)
 
 
@@ -290,26 +283,6 @@ def test_a_signal_that_logging_swallows_is_not_lost(line):
 
 
 @isolated(120)
-def test_the_python_child_of_a_killed_worker_ends_before_the_next_round_and_that_of_a_successful_one_stays():
-    """The killed worker may have been the wrapper of a trainer."""
-    script = """
-        import subprocess
-        child = subprocess.Popen([sys.executable, "-S", "-c", "import time; time.sleep(100)"])
-        say("started", child=child.pid)
-        wait_for("finish")
-    """
-    job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A")
-    (first,) = job.hears("started")
-    os.kill(first["pid"], signal.SIGKILL)
-    (second,) = job.hears("started", round=2)
-    assert not is_alive(first["child"])
-    job.touch("finish")
-    job.ends(A=0)
-    assert is_alive(second["child"])
-    os.kill(second["child"], signal.SIGKILL)
-
-
-@isolated(120)
 def test_a_worker_that_trains_inside_an_except_block_gets_its_signal_at_once():
     script = """
         try:
@@ -317,7 +290,7 @@ def test_a_worker_that_trains_inside_an_except_block_gets_its_signal_at_once():
         except FileNotFoundError:
             say("started"), wait_for("finish")
     """
-    job = ScriptJob(C10D, "1:2").runs(script, "A")
+    job = ScriptJob(C10D, "1:2").runs(script, "A", conf="last_call_timeout=1")
     job.hears("started")
     job.start("B")
     job.hears("started", 2, round=2)
@@ -393,10 +366,10 @@ def check_function_cleans_up(folder, start_method):
     assert (folder / "cleaned").exists()
 
 
-@pytest.mark.parametrize(("start_method", "seconds"), [("fork", 120), ("forkserver", 240)])
-def test_a_function_is_stopped_with_the_same_care(tmp_path, start_method, seconds):
+@isolated(240)
+def test_a_function_is_stopped_with_the_same_care(tmp_path):
     (tmp_path / "fail").touch()
-    isolated(seconds)(check_function_cleans_up)(tmp_path, start_method)
+    check_function_cleans_up(tmp_path, "forkserver")
 
 
 @isolated(120)

@@ -37,7 +37,7 @@ BUGS = {
     ),
     "the guard spares the children of a dead agent": Bug(
         "agent/workers/guard.py",
-        "ProcessFamily(token, agent_pid).doom(workers)",
+        'round.doom(b"its agent has died")',
         "pass",
         (*TRAINING, Fault(FaultKind.KILL_AGENT, "B")),
     ),

@@ -122,16 +122,16 @@ def the_processes_of_a_round_end_with_it_and_no_others(situation: tuple[Ending, 
     assert all(map(is_alive, family))
     ours.send("go")
     ours.recv()
-    if ending is Ending.CLOSED:
-        assert list(filter(is_alive, family)) == family[3:]  # Those with a session of their own may be uploads.
+    if is_watched:  # Those with a session of their own may be uploads.
         others, family = others + family[3:], family[:3]
+    if ending is Ending.CLOSED:
+        assert not any(map(is_alive, family))
     elif ending in (Ending.PAUSED, Ending.BOTH_KILLED):
         os.kill(agent, signal.SIGSTOP)
         os.waitpid(agent, os.WUNTRACED)
     if ending is Ending.BOTH_KILLED:
         os.kill(guard_pid, signal.SIGKILL)
         os.kill(agent, signal.SIGKILL)
-        family = family[:3]
     elif ending not in (Ending.CLOSED, Ending.PAUSED):
         os.kill(agent, signal.SIGKILL)
         assert watcher.recv(100) == b"farewell"

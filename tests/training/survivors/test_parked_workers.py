@@ -70,7 +70,8 @@ SAVES_AT_EXIT = """
 import atexit, subprocess
 atexit.register(say, "saved")
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-say("helps", helper=subprocess.Popen(["sleep", "1000"], start_new_session=True).pid)
+helper, upload = (subprocess.Popen(["sleep", "1000"], start_new_session=it).pid for it in (False, True))
+say("helps", helper=helper, upload=upload)
 """
 
 
@@ -86,6 +87,8 @@ def test_a_parked_worker_outlasts_its_lifetime_but_not_its_agent_and_saves_nothi
     assert is_alive(worker["helper"])
     job.send_signal("A", number)
     job.until(lambda: not is_alive(worker["pid"]) and not is_alive(worker["helper"]))
+    job.says("A", f"process {worker['helper']} ")
+    assert is_alive(worker["upload"])
     assert not job.said("saved")
 
 
