@@ -116,8 +116,11 @@ Depart(call) ==
              call, {Effect(IF turn \in running THEN "interrupt" ELSE "refuse", turn) : turn \in joins})
 
 \* A call is made.  After leave, another node may have this one's rank, so a poll gets a fixed answer.
+\* A leave has nothing to do once an earlier one has ended.
 OnCall(call) ==
-    IF call.kind \in Departures THEN Depart(call)
+    IF call.kind = "leave" /\ m.hasLeft /\ \A turn \in Range(m.turns) : turn.kind # "leave"
+    THEN <<m, {Effect("answer", call)}>>
+    ELSE IF call.kind \in Departures THEN Depart(call)
     ELSE IF call.kind = "join" /\ ~m.hasLeft /\ ~m.shutDown THEN Queue([m EXCEPT !.joined = "no"], call, {})
     ELSE IF call.kind = "join" \/ (call.kind = "poll" /\ m.hasLeft) THEN <<m, {Effect("refuse", call)}>>
     ELSE <<m, {Effect("start", call)}>>
@@ -135,7 +138,8 @@ OnAbandon(call, withdrawal) ==
 
 \* The operation of a turn has ended.  A join that was interrupted raises, even if it has just been given a rank.
 EndTurn(call, succeeded) ==
-    LET s == IF call.kind # "join" THEN m
+    LET s == IF call.kind = "shutdown" /\ succeeded /\ m.joined = "never" THEN [m EXCEPT !.joined = "no"]
+             ELSE IF call.kind # "join" THEN m
              ELSE IF succeeded /\ ~IsRefused THEN [m EXCEPT !.joined = "yes", !.admitted = call.id]
              ELSE [m EXCEPT !.joined = "no"]
     IN Begin([s EXCEPT !.turns = Tail(@), !.interrupted = FALSE, !.epoch = @ + 1],

@@ -195,6 +195,7 @@ def get_logger(name: str) -> logging.Logger:
     """
     logger = logging.getLogger(name)
     logger.addFilter(_is_logged_here)
+    vars(logger)["isEnabledFor"] = partial(_is_enabled, logger)
     return logger
 
 
@@ -226,6 +227,11 @@ def _operate(start: Start) -> Finished:
     return Finished(start.call, start.epoch, pending.error is None, pending.adopt is not None)
 
 
+def _is_enabled(logger: logging.Logger, level: int) -> bool:
+    """Answer as ``Logger.isEnabledFor`` does, but without the lock of ``logging``."""
+    return not logger.disabled and logger.manager.disable < level >= logger.getEffectiveLevel()
+
+
 def _is_logged_here(record: logging.LogRecord) -> bool:
     pending: _Pending | None = getattr(_of_thread, "pending", None)
     if pending is None or pending.is_abandoned or pending.caller == threading.get_ident():
@@ -237,18 +243,17 @@ def _is_logged_here(record: logging.LogRecord) -> bool:
 def _await_answer(pending: _Pending, is_overdue: Callable[[float], bool] | None) -> Answer | Refuse:
     began = time.monotonic()
     while True:
-        try:
+        message = None
+        with suppress(Empty):
             message = pending.mailbox.get(timeout=WAKE_INTERVAL_S)
-        except Empty:
-            if sys.is_finalizing() or (is_overdue is not None and is_overdue(time.monotonic() - began)):
-                raise OverdueError from None
-            continue
         if isinstance(message, Answer | Refuse):
             return message
         if isinstance(message, _Question):
             message.replies.put(_as_part_of(pending, message.ask))
-        else:
+        elif message is not None:
             logging.getLogger(message.name).handle(message)
+        if pending.mailbox.empty() and (sys.is_finalizing() or (is_overdue and is_overdue(time.monotonic() - began))):
+            raise OverdueError
 
 
 def _as_part_of(pending: _Pending, work: Callable[[], _T]) -> _T:

@@ -13,6 +13,7 @@ from contextlib import suppress
 from operator import length_hint
 from typing import NamedTuple, TypeAlias
 
+from rallypoint.impl.core.interruption import sleep
 from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.store.retries import HistoryLostError, choose_pause
 from rallypoint.impl.transport.connections import MAX_IDLE_CONNECTIONS
@@ -131,7 +132,7 @@ def run_calls(calls: Sequence[RunningCall]) -> None:
     """Make the calls, in waves of one request for each. Only this thread pauses, so an interrupt ends them all."""
     while calls := [call for call in calls if call.client.pc != IDLE]:
         if (seconds := max(call.paused_until for call in calls) - time.monotonic()) > 0:
-            time.sleep(seconds)
+            sleep(seconds)
         if len(calls) == 1:
             calls[0].send_next_request()
         else:

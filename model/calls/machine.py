@@ -57,7 +57,7 @@ class Calls(NamedTuple):
     has_seen_closed: bool = False
     """Whether that member has seen the run closed. It keeps its place, but its shutdown has nothing to close."""
     has_joined: bool | None = None
-    """Whether the last join has succeeded. It is None before the first one."""
+    """Whether the last join has succeeded. It is None before the first join or shutdown."""
     has_left: bool = False
     is_shut_down: bool = False
 
@@ -160,6 +160,8 @@ def forked(calls: Calls) -> Calls:
 
 
 def _on_call(calls: Calls, call: Call) -> Step:
+    if call.kind is Kind.LEAVE and calls.has_left and all(turn.kind is not Kind.LEAVE for turn in calls.turns):
+        return calls, [Answer(call)]  # It need not wait behind a shutdown, which may host the store for long.
     if call.kind in DEPARTURES:
         return _depart(calls, call)
     if call.kind is Kind.JOIN:
@@ -217,6 +219,8 @@ def _end_turn(calls: Calls, event: Finished) -> Step:
     if call.kind is Kind.JOIN:
         has_joined = event.has_succeeded and not calls.is_interrupted
         calls = calls._replace(has_joined=has_joined, admitted=call.id if has_joined else None)
+    elif call.kind is Kind.SHUTDOWN and event.has_succeeded and calls.has_joined is None:
+        calls = calls._replace(has_joined=False)  # Others may join the run before a second shutdown.
     calls, started = _begin_turn(calls._replace(turns=calls.turns[1:], is_interrupted=False, epoch=calls.epoch + 1))
     return calls, [answer, *started]
 

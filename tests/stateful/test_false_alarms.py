@@ -1,5 +1,7 @@
 """Rare examples in which the handlers are right, and the state machine must not report a broken promise."""
 
+from contextlib import closing
+
 import pytest
 
 from rallypoint.testing import Etcd3Machine, EtcdMachine, EtcdV2Machine, Fault, FaultKind, Wait
@@ -185,4 +187,19 @@ def test_a_trace_is_valid_if_a_node_leaves_joins_and_dies_while_a_heartbeat_awai
         join = Begin("N0", Act.JOIN, "next: held for 1 step"), Fault(FaultKind.KILL, "N0")
         for step in (*[Call("N0", Method.IS_CLOSED)] * questions, heartbeat, *departure, *join):
             state.run.perform(step)
+        state.teardown()
+
+
+def test_a_join_that_finds_the_run_closed_as_it_is_interrupted_may_leave_its_lease_to_the_ttl():
+    with closing(EtcdMachine()) as state:
+        *_, late = state.run_begins((2, 2), 1, 2, "simulated", turns="shuffled", endpoints=2, timing=0)
+        state.all_nodes_are_asked()
+        state.run_is_closed(after_pause=False, fails=True, how="set_closed", node=late)
+        state.teardown()
+
+
+def test_a_round_is_not_the_first_one_just_because_no_call_has_returned_the_one_before():
+    with closing(EtcdV2Machine()) as state:
+        state.run_begins((1, 2), 0, 1, "simulated", turns="oldest first", last_call="long", endpoints=2, timing=0)
+        state.nodes_depart_down_to(are_new=False, bound="MIN", first=0, how="node_leaves", then=ROUND, turns=1)
         state.teardown()

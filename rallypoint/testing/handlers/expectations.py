@@ -97,13 +97,16 @@ def may_end(history: HandlerHistory, final: on.StoredRun) -> bool:
 def may_keep_lease(history: HandlerHistory, left: on.Left) -> bool:
     """Return whether the lease is one that the node cannot know of, has given up on, or must leave to its TTL.
 
-    Only what has happened since the node has last taken that lease counts.
+    Only what has happened since the node has last taken that lease counts. A join that finds the run closed gives up
+    on its lease, too, because nobody waits for that any more.
     """
     node = left.node
     taken_at = max((write.time for write in history.of(on.Wrote, node) if write.lease), default=0)
     is_revived = any(write.revives_lease for write in history.of(on.Wrote, node, taken_at))
     joins = (end for end in history.of(on.Ended, node, taken_at) if end.call.method == Method.JOIN)
-    has_given_up = any(end.error and end.was_troubled and end.time < left.since for end in joins)
+    has_given_up = any(
+        end.error and (end.store.status == CLOSED or (end.was_troubled and end.time < left.since)) for end in joins
+    )
     has_given_up |= any(it.has_lease and not it.is_quick for it in history.of(on.Left, node, taken_at))
     return is_revived or has_given_up or _has_old_keep_alive_of_mixed_round(history, node)
 

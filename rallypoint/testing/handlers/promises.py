@@ -50,6 +50,8 @@ def a_round_has_between_min_and_max_nodes(history: History, join: on.Joined) -> 
     job, last_call_s = history.job, float(history.job.conf.get("last_call_timeout", 0))
     yield job.min_nodes <= join.world_size <= job.max_nodes, f"a world size of {job.min_nodes} to {job.max_nodes}"
     if len(history.of(on.Joined)) == 1 and join.world_size < job.max_nodes:
+        if any(write.size and write.round != join.round for write in history.of(on.Wrote)):
+            return  # An earlier round has completed, although no call has returned it.
         waited_s = join.time - history.calls(Method.JOIN)[: job.min_nodes][-1].time
         yield waited_s >= last_call_s, f"a last call of {last_call_s:g} s, but {join} after {waited_s:.2f} s"
 

@@ -108,8 +108,13 @@ class Finalizer:
 class Logger(logging.Logger):
     """Writes into the world's log what a user would see by default."""
 
+    manager = logging.Manager(logging.root)  # ``logging.disable`` does not reach it.
+
+    def getEffectiveLevel(self) -> int:  # noqa: N802
+        return logging.INFO if self.name == "rallypoint.job" else logging.WARNING
+
     def isEnabledFor(self, level: int) -> bool:  # noqa: N802
-        return level >= (logging.INFO if self.name == "rallypoint.job" else logging.WARNING)
+        return level >= self.getEffectiveLevel()
 
     def hasHandlers(self) -> bool:  # noqa: N802
         return True

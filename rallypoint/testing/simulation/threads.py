@@ -126,6 +126,9 @@ class SimpleQueue:
         self._waiters.wait_until(self._items.__len__, timeout)
         return self.get_nowait()
 
+    def empty(self) -> bool:
+        return not self._items
+
     def get_nowait(self) -> object:
         if not self._items:
             raise Empty

@@ -400,7 +400,7 @@ def test_a_signal_handler_that_has_interrupted_a_log_line_can_join_and_shut_down
 ) -> None:
     caplog.set_level(logging.INFO, "rallypoint")
     handler = node(1, 1)
-    with caplog.handler.lock:
+    with caplog.handler.lock, logging._lock:
         assert handler.next_rendezvous().rank == 0
         handler.leave()
         assert handler.shutdown()
@@ -416,6 +416,40 @@ def test_a_handler_that_has_left_does_not_disturb_its_successor_on_the_same_rend
     assert (old.num_nodes_waiting(), old.shutdown()) == (1, True)
     assert (new.num_nodes_waiting(), new.is_closed()) == (0, False)
     new.leave()
+
+
+@only_c10d
+def test_a_signal_handler_that_has_interrupted_a_wait_in_the_store_can_leave(node: Node) -> None:
+    observer, handler = node(1, 1), node(1, 1)
+    store = handler.next_rendezvous().store
+    with store._unchecked._lock:
+        handler.leave()
+        assert not handler.rendezvous.owner.state.turns
+    assert not observer.rendezvous.living_nodes()
+
+
+@only_c10d
+def test_a_second_leave_does_not_wait_for_a_host_that_stays(node: Node, pool: ThreadPoolExecutor, caplog: Any) -> None:
+    host, member = node(1, 1), node(1, 1)
+    member.next_rendezvous()
+    host.leave()
+    staying = pool.submit(host.shutdown)
+    assert wait_until(lambda: "stays until" in caplog.text, 30)
+    host.leave()
+    assert "still leaving" not in caplog.text
+    member.leave()
+    assert staying.result(30)
+
+
+def test_a_second_shutdown_does_not_close_the_run_that_the_first_has_left_open(node: Node) -> None:
+    member, unused = node(1, 1), node(1, 1)
+    try:
+        raise OSError
+    except OSError:
+        unused.shutdown()
+    member.next_rendezvous()
+    unused.shutdown()
+    assert not node(1, 1).is_closed()
 
 
 def test_a_question_that_a_join_overtakes_is_not_answered_about_the_old_round(
