@@ -15,7 +15,7 @@ from rallypoint.testing.handlers.session import open_session
 pytestmark = pytest.mark.ci
 
 
-@pytest.mark.parametrize("name", MACHINES)
+@pytest.mark.parametrize("name", slow_except(MACHINES, "rallypoint-etcd3"))
 def test_the_machine_holds_with_npu_workers(cann, name, monkeypatch):
     monkeypatch.setenv("RALLYPOINT_EMULATED_START", "0")
     [row] = check_machine(name, 1, 0, find_devices("npu", cann.devices)).rows

@@ -66,9 +66,11 @@ class Host:
         os.chdir(folder)
 
     def power_off(self):
-        """Cut the host off, and kill all that runs on it."""
-        network = os.readlink(f"/proc/{self.keeper.pid}/ns/net")
         shell(f"ip link set {self.link} nomaster")
+        self.kill_processes()
+
+    def kill_processes(self):
+        network = os.readlink(f"/proc/{self.keeper.pid}/ns/net")
         for process in Path("/proc").glob("[0-9]*"):  # In this namespace, all processes are this test's own.
             with suppress(OSError):
                 if os.readlink(process / "ns/net") == network and int(process.name) != self.keeper.pid:

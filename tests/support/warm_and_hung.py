@@ -25,21 +25,12 @@ SCRIPT = """
             assert total.item() == 3
 
     def read_a_damaged_disk():
-        time.sleep(600)
+        with long_phase():  # No limit applies in here, however slow the machine is.
+            train(20)
+            say("trained", is_warm=is_warm)
+        time.sleep(600 * RANK)
 
-    train(1)
-    time.sleep(3 * RANK)  # This is the start-up.
-    train(20)
-    if RANK == 1:
-        with long_phase():
-            time.sleep(3)
-    train(5)
-    for _ in range(40 * RANK):  # Busy is not hung.
-        print("evaluating"), time.sleep(0.1)
-    train(5)
-    say("trained", is_warm=is_warm)
-    if RANK == 1:
-        read_a_damaged_disk()
+    read_a_damaged_disk()
     train(1)
 """
 

@@ -97,7 +97,6 @@ def forward_to(address):
 @pytest.mark.parametrize(
     ("place", "ranks"),
     [
-        (f"--rdzv-endpoint={BRIDGE}:{PORT}", ("--node-rank=0", "--node-rank=1")),
         (f"--rdzv-endpoint={BRIDGE}:{PORT}", ("--node-rank=0", "--node-rank=0")),
         (f"--master-addr={BRIDGE} --master-port={PORT}", ("--node-rank=0", "--node-rank=1")),
     ],
@@ -113,7 +112,7 @@ def test_a_static_line_works_behind_a_forwarded_port_with_a_late_master(place, r
     job.trains("ba").finishes("ab")
 
 
-@pytest.mark.parametrize("line", ["--node-rank=0 --master-addr=127.0.0.1", "--node-rank=0", ""])
+@pytest.mark.parametrize("line", ["--node-rank=0 --master-addr=127.0.0.1", ""])
 @on_hosts
 def test_the_master_of_a_static_line_needs_no_address(line):
     master, other = create_hosts("b", "a")

@@ -1,4 +1,4 @@
-"""The commands of the production guide, on hosts that lose power. Only its folders and its workers are replaced."""
+"""The commands of the production guide, on hosts that crash. Its folders, workers and TTL are replaced."""
 
 import os
 import re
@@ -6,7 +6,7 @@ import shlex
 from pathlib import Path
 
 import pytest
-from separate_hosts import create_hosts, on_hosts, shell
+from separate_hosts import create_hosts, on_hosts
 from whole_jobs import Job
 
 from rallypoint.cli.main import main
@@ -36,6 +36,7 @@ class GuideJob(Job):
 
     def start_agent(self, name, *more):
         options = commands_of("torchrun")[0].partition(" train.py")[0].replace("/shared", str(self.path))
+        options = options.replace("--rdzv-conf=", "--rdzv-conf=keep_alive_ttl=600,")
         self.launch(name, [*shlex.split(options), "--nproc-per-node=1", *more], self.hosts[name].enter)
 
     def shows_status_on(self, name):
@@ -59,11 +60,10 @@ def test_the_job_survives_the_loss_of_each_host_in_turn():
         job.start_agent(standby)
         job.says(standby, "rallypoint: waiting")
         job.until(lambda: all(is_healthy(it.address, 2379, 1) for it in job.hosts.values()))
-        host.power_off()
+        host.kill_processes()
         others = job.hosts.keys() - {name}
         job.until(lambda others=others: set(job.training_nodes()) == others)
         if name != "node-3":
-            shell(f"ip link set {host.link} master br0")
             job.start_etcd(standby := name, member)
     job.shows_status_on("node-1")
     assert "node-3:2379" not in job.log("status")

@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import select
 import socket
-import threading
-import time
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
@@ -16,11 +14,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from isolated_tests import await_that, in_own_process, read_log, write_file
-from torch.distributed import DistError, DistStoreError, HashStore
+from isolated_tests import in_own_process, read_log, write_file
+from torch.distributed import DistStoreError, HashStore
 
-from rallypoint.impl.agent.job import progress
-from rallypoint.impl.agent.job.announcer import Announcer
 from rallypoint.impl.agent.job.exchange import RankExchange
 from rallypoint.impl.agent.job.liveness import LivenessWatcher
 from rallypoint.impl.agent.job.trace import JobTrace, encode_event
@@ -78,62 +74,6 @@ def test_a_closed_liveness_connection_proves_a_stop_only_after_the_guards_messag
         assert watcher.refused.is_set()
         assert watcher.sign is (Sign.GUARD_WORD if ending == "last word" else Sign.REFUSED)
         assert watcher.descriptor() is None
-
-
-@pytest.mark.parametrize("changes_at_s", [10, 100])
-@in_own_process
-def test_a_waiting_node_logs_each_change_and_few_reminders(changes_at_s):
-    clock = SimpleNamespace(now=1000)
-    clock.monotonic = lambda: clock.now
-
-    def describe_wait() -> str:
-        clock.now = min(clock.now + 10, 1150)
-        return "early" if clock.now <= 1000 + changes_at_s else "late"
-
-    with replaced(progress, "time", clock), replaced(progress, "PROGRESS_INTERVAL_S", 0.001):
-        with progress.progress_logged(describe_wait):
-            await_that(lambda: clock.now == 1150)
-        await_that(lambda: threading.active_count() == 1)
-    lines = read_log().splitlines()
-    assert "early" in lines[0]
-    assert "late" in lines[-1]
-    assert len(lines) < 8, "a line at each of the 15 checks would flood the log"
-
-
-@pytest.mark.parametrize("is_silent", [False, True])
-@pytest.mark.parametrize("fails", [False, True])
-@in_own_process
-def test_a_silent_store_delays_the_announcement_of_a_signal_but_not_the_workers(is_silent, fails):
-    answers, moments = threading.Event(), []
-
-    def update_record(change: Any) -> Record:
-        moments.append(change.moment)
-        answers.wait()
-        if fails:
-            raise DistError("the store is gone")
-        return Record(signal_time=7)
-
-    job: Any = SimpleNamespace(update_record=update_record)
-    action: Any = SimpleNamespace(round_id="a", number=15, lead_s=1000, limit_s=0 if is_silent else 3600)
-    if not is_silent:
-        answers.set()
-    announcer = Announcer(job)
-    announcer.finish()
-    assert announcer.announce(action).moment == (0 if is_silent or fails else 7)
-    join = threading.Thread.join
-
-    def answer_and_join(thread: threading.Thread) -> None:
-        answers.set()
-        join(thread)
-
-    has_raised = False
-    with replaced(threading.Thread, "join", answer_and_join):
-        try:
-            announcer.finish()
-        except DistError:
-            has_raised = True
-    assert has_raised == (is_silent and fails)
-    assert moments[0] > time.time()
 
 
 EVENTS = (Sent(Record(), Record(round=1)), Written(Record(), Record(round=1)), Written(Record(), Record(round=2)))

@@ -56,8 +56,7 @@ RECORDED = json.dumps({"message": {"message": "E", "extraInfo": {"py_callstack":
 
 @pytest.mark.ci
 @pytest.mark.parametrize("text", [None, RECORDED, RECORDED[:20], "{}"])
-@pytest.mark.parametrize("notes", [(), ("a note",)])
-@pytest.mark.parametrize("root", [4, 5])
+@pytest.mark.parametrize(("root", "notes"), [(4, ()), (5, ("a note",))])
 @in_own_process
 def test_the_summary_shows_the_root_cause_whatever_its_error_file_holds(text, notes, root):
     logging.disable()  # PyTorch's formatter would import much of torch.

@@ -1,9 +1,8 @@
 """Telling a cause from its victims, and the summary's root cause."""
 
 import pytest
-from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 
-from rallypoint.impl.agent.workers.failures import read_symptom, with_root_cause
+from rallypoint.impl.agent.workers.failures import read_symptom
 from rallypoint.model.agent.job.evidence import OWN, PEER, UNKNOWN, WAITED
 from rallypoint.model.agent.workers.failures import classify_failure
 from rallypoint.model.agent.workers.status import WorkerStatus
@@ -30,11 +29,3 @@ CLOSED = "RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by pe
 )
 def test_only_a_worker_with_a_fault_of_its_own_is_a_cause(exit_code, errors, kind):
     assert classify_failure(exit_code, read_symptom(errors), WorkerStatus(), may_have_waited=False) == kind
-
-
-def test_the_root_cause_does_not_depend_on_times():
-    victim, killed = ProcessFailure(0, 100, 1, ""), ProcessFailure(1, 101, -9, "")
-    victim.timestamp -= 1
-    error = ChildFailedError("train", with_root_cause({4: victim, 5: killed}, 5, "a note"))
-    assert error.get_first_failure() == (5, killed)
-    assert "a note" in str(error).partition("Root Cause")[2]

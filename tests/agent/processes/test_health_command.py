@@ -17,8 +17,7 @@ from rallypoint.impl.core.errors import UnhealthyNodeError
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("exit_code", [0, 1, 127, None])
-@pytest.mark.parametrize("printed_lines", [0, 1, 200])
+@pytest.mark.parametrize(("exit_code", "printed_lines"), [(0, 1), (1, 200), (127, 0), (None, 1)])
 @in_own_process
 def test_a_health_command_passes_only_with_zero_and_leaves_nothing(exit_code, printed_lines):
     """A command without an exit code hangs."""

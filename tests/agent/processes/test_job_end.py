@@ -36,9 +36,9 @@ def short_barrier():
     launcher.LocalElasticAgent = partial(LocalElasticAgent, exit_barrier_timeout=1)
 
 
-@pytest.mark.parametrize("nodes", [["A", "B"], ["A", "B", "B1"]], ids=["own host", "shared host"])
 @isolated(300)
-def test_the_next_launch_on_a_finished_node_is_no_standby_of_the_last_job(backend, nodes):
+def test_the_next_launch_on_a_finished_node_is_no_standby_of_the_last_job(backend):
+    nodes = "A", "B", "B1"
     job = Job(backend, str(len(nodes)))
     for node in nodes:
         job.start(node, prepare=short_barrier)

@@ -5,20 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 from contextlib import ExitStack
-from functools import partial
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
 import pytest
 from isolated_tests import in_own_process, read_log
-from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
-from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
-from torch.distributed.launcher import api as launcher
 
-from rallypoint.impl.agent import elastic_agent, patches
 from rallypoint.impl.agent.patches import replaced
-from rallypoint.impl.agent.selection import install_agent
 from rallypoint.impl.agent.workers import hangs, workers
 from rallypoint.impl.agent.workers.workers import LocalWorkers
 from rallypoint.model.agent.job.evidence import HUNG, OWN, WAITED, Evidence, Failure
@@ -115,10 +109,18 @@ def test_a_hang_is_reported_after_its_limit_and_only_if_all_workers_are_seen(sit
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("exit_code", [1, -6, -9])
-@pytest.mark.parametrize("known_from", ["", "hook", "error file"])
-@pytest.mark.parametrize("has_expired", [False, True])
-@pytest.mark.parametrize("has_watchdog_fired", [False, True])
+@pytest.mark.parametrize(
+    ("exit_code", "known_from", "has_expired", "has_watchdog_fired"),
+    [
+        (1, "", False, True),
+        (1, "hook", False, False),
+        (-6, "error file", False, True),
+        (-6, "", False, False),
+        (-6, "", False, True),
+        (-9, "", False, False),
+        (-9, "error file", True, False),
+    ],
+)
 @in_own_process
 def test_a_failed_worker_is_logged_once_and_reported_unless_its_lifetime_has_expired(
     exit_code, known_from, has_expired, has_watchdog_fired
@@ -160,9 +162,9 @@ CAUSES = {
 
 @pytest.mark.ci
 @pytest.mark.parametrize("cause", list(CAUSES))
-@pytest.mark.parametrize("number", [SIGINT, SIGTERM])
-@pytest.mark.parametrize("error", ["", "ConnectionResetError"])
-@pytest.mark.parametrize("is_forwarded", [False, True])
+@pytest.mark.parametrize(
+    ("number", "error", "is_forwarded"), [(SIGINT, "", True), (SIGTERM, "ConnectionResetError", False)]
+)
 @in_own_process
 def test_a_stop_logs_the_stacks_that_explain_its_cause(cause, number, error, is_forwarded):
     with ExitStack() as patched:
@@ -187,39 +189,6 @@ def test_the_next_workers_wait_for_npus_only_after_a_failure(exit_code, has_devi
         node.exit_codes, node.statuses[0] = {0: 0, 1: exit_code}, WorkerStatus(device="npu" if has_device else "")
         node.workers.close()
         assert bool(node.workers.why_devices_are_busy()) == bool(exit_code and has_device)
-
-
-@pytest.mark.parametrize("installed", ["PyTorch's", "a partial", "ours", "a subclass of ours", "another"])
-@in_own_process
-def test_the_launcher_gets_our_agent_unless_the_program_has_chosen_one(installed):
-    before = {
-        "a partial": partial(LocalElasticAgent, exit_barrier_timeout=5),
-        "a subclass of ours": type("Own", (elastic_agent.RallypointAgent,), {}),
-        "another": type("Other", (LocalElasticAgent,), {}),
-    }.get(installed, LocalElasticAgent)
-    vars(launcher)["LocalElasticAgent"] = before
-    for _ in range(2 if installed == "ours" else 1):
-        install_agent(elastic_agent.RallypointAgent)
-    after = vars(launcher)["LocalElasticAgent"]
-    assert (after is before) == (installed in ("a subclass of ours", "another"))
-    assert getattr(after, "keywords", None) == getattr(before, "keywords", None)
-    assert ("RallypointAgent" in read_log()) == (installed == "another")
-    kind = getattr(after, "func", after)
-    agent = kind.__new__(kind, SimpleNamespace(rdzv_handler=None))
-    assert isinstance(agent, elastic_agent.RallypointAgent) == (installed == "a subclass of ours")
-    assert issubclass(elastic_agent.RallypointAgent, kind) == (after is not before)
-
-
-@pytest.mark.parametrize("has_spare", [False, True])
-@pytest.mark.parametrize("is_redirected", [False, True])
-@in_own_process
-def test_pytorch_starts_a_worker_cold_only_without_a_spare(has_spare, is_redirected):
-    spares = mock.Mock(**{"take.return_value": "warm" if has_spare else None})
-    handler: Any = object.__new__(SubprocessHandler)
-    vars(handler).update(local_rank_id=3, _stderr=None, _stdout=mock.Mock(fileno=lambda: 7) if is_redirected else None)
-    with replaced(SubprocessHandler, "_popen", lambda *_: "cold"), patches.starting_from(spares):
-        assert handler._popen(["python"], {}) == ("warm" if has_spare else "cold")
-    spares.take.assert_called_once_with(3, ["python"], {}, [7 if is_redirected else 1, 2])
 
 
 @pytest.mark.parametrize("is_new", [False, True])

@@ -49,6 +49,13 @@ def punctual_cluster(job, program=None):
     return cluster
 
 
+def steady_cluster(job, program=None):
+    """Return a cluster whose threads never stall. Its idle agents oversleep, which makes a long wait much cheaper."""
+    cluster = SimulatedCluster(job, program)
+    cluster.world.stall_chance = 0
+    return cluster
+
+
 def heartbeat_timeout(backend, seconds):
     """Return the options with which a silent node is lost after this time."""
     if backend in (C10D, ETCD_V2):

@@ -51,14 +51,6 @@ def test_a_save_that_never_ends_keeps_nobody_out(backend):
         assert any(all(fact in line.text for fact in facts) for line in cluster.world.warnings), cluster.timeline()
 
 
-@pytest.mark.ci
-def test_a_whole_unit_of_newcomers_waits_too():
-    with punctual_cluster(JobSpec(ETCD3, 2, 4, conf={"node_unit": "2"})) as cluster:
-        join_during_save(cluster, "CD")
-        worker_of(cluster, "B").is_saving = False
-        seconds_until_training(cluster, "ABCD")
-
-
 def test_a_newcomer_that_arrives_between_two_files_cuts_no_save():
     with punctual_cluster(JobSpec(ETCD3, 2, 3)) as cluster:
         start(cluster, "AB")

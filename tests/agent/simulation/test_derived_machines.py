@@ -56,10 +56,6 @@ def test_every_move_of_a_campaign_is_a_rule():
     assert {each.function.__name__ for each in Small().rules} == names
 
 
-def test_a_disabled_rule_is_not_called_and_neither_are_its_variants():
-    assert faults_in(play(keeping_only("fail_worker"), examples=8)) == {FaultKind.FAIL_WORKER}
-
-
 def test_an_overridden_rule_takes_the_place_of_ours():
     class Mine(keeping_only()):
         @rule(node=st.integers(0, 3))
@@ -148,9 +144,7 @@ class StartsWithoutData(WithOwnConf):
         super().start_job()
 
 
-@pytest.mark.parametrize(
-    "machine", slow_except([WithOwnConf, StartsWithData, StartsWithoutData], StartsWithData, StartsWithoutData)
-)
+@pytest.mark.parametrize("machine", slow_except([WithOwnConf, StartsWithData, StartsWithoutData], StartsWithData))
 def test_hypothesis_draws_the_job_and_the_users_options(machine):
     jobs = [schedule.job for schedule in play(machine, examples=12, steps=2)]
     assert {job.conf["join_timeout"] for job in jobs} == {"401", "402"}

@@ -11,9 +11,9 @@ POLLS = "this node polls"
 
 
 @pytest.mark.parametrize("route", list(EtcdRoute)[1:], ids=lambda route: route.name)
-@pytest.mark.parametrize("protocol", [ETCD3, ETCD, pytest.param(ETCD_V2, marks=pytest.mark.slow)])
-def test_a_job_restarts_rides_out_an_outage_and_replaces_a_node(protocol, route):
-    with SimulatedCluster(JobSpec(protocol, 2, 2, 3, route=route)) as cluster:
+@pytest.mark.parametrize("backend", [ETCD3, ETCD, ETCD_V2])
+def test_a_job_restarts_rides_out_an_outage_and_replaces_a_node(backend, route):
+    with SimulatedCluster(JobSpec(backend, 2, 2, 3, route=route)) as cluster:
         start(cluster, "AB", "S")
         cluster.inject(Fault(FaultKind.FAIL_WORKER, "B"))
         seconds_until_training(cluster, "AB", limit_s=20)
@@ -26,7 +26,7 @@ def test_a_job_restarts_rides_out_an_outage_and_replaces_a_node(protocol, route)
         cluster.finish_training()
         assert cluster.wait_until(lambda: cluster.exit_codes() == {"A": -9, "B": 0, "S": 0}, 20), cluster.timeline()
         has_watches = not route.hinders_watches or route is EtcdRoute.LATE_EVENTS
-        has_watches |= route is EtcdRoute.BUFFERED and protocol != ETCD3
+        has_watches |= route is EtcdRoute.BUFFERED and backend != ETCD3
         assert max(log_of(cluster, node).count(POLLS) for node in "ABS") == (not has_watches), cluster.timeline()
 
 
@@ -47,8 +47,8 @@ def test_nodes_stop_polling_when_the_proxy_is_mended(route):
 
 
 @pytest.mark.parametrize("route", [EtcdRoute.BAD_ENDPOINT, EtcdRoute.BAD_ADDRESS], ids=lambda route: route.name)
-@pytest.mark.parametrize("protocol", [ETCD3, "rallypoint"])
-def test_nodes_wait_for_an_etcd_that_starts_late_although_another_address_answers(protocol, route):
-    with SimulatedCluster(JobSpec(protocol, 2, 2, route=route)) as cluster:
+@pytest.mark.parametrize("backend", [ETCD3, "rallypoint"])
+def test_nodes_wait_for_an_etcd_that_starts_late_although_another_address_answers(backend, route):
+    with SimulatedCluster(JobSpec(backend, 2, 2, route=route)) as cluster:
         cluster.inject(Fault(FaultKind.STORE_RESTART, seconds=10))
         start(cluster, "AB")

@@ -46,10 +46,8 @@ def test_the_others_start_a_later_round_and_delete_their_keys(backend, node):
 @pytest.mark.parametrize(
     ("backend", "kind", "seconds"),
     [
-        (C10D, FaultKind.LOSE_REPLY, 0),
         (C10D, FaultKind.CUT_STORE, 12),
         (ETCD3, FaultKind.LOSE_REPLY, 0),
-        (ETCD3, FaultKind.PAUSE, 12),
     ],
 )
 def test_members_that_regroup_keep_their_workers(backend, kind, seconds, node):

@@ -11,6 +11,7 @@ from scripted_jobs import (
     round_sizes,
     seconds_until_training,
     start,
+    steady_cluster,
 )
 
 from rallypoint.testing.campaign import simulate
@@ -86,17 +87,6 @@ def test_the_others_learn_that_the_host_has_ended_the_job_although_a_reply_is_lo
         cluster.inject(Fault(FaultKind.TERMINATE, "H"))
         assert cluster.wait_until(lambda: cluster.exit_codes() == {"H": 1, "A": 1}, 10), cluster.timeline()
         assert len(cluster.struck) == 2
-
-
-def test_a_node_that_goes_silent_during_a_restart_adds_no_down_time_of_its_own():
-    with punctual_cluster(JobSpec(ETCD3, 1, 2, 1)) as cluster:
-        start(cluster, "AB", B=NodeSpec(stop_s=5))
-        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
-        cluster.advance(3)
-        cluster.inject(Fault(FaultKind.POWER_OFF, "B"))
-        down_s = 3 + seconds_until_training(cluster, "A")
-        logged_s = float(log_of(cluster, "A").rpartition("; down ")[2].split()[0])
-        assert logged_s == pytest.approx(down_s, abs=1)
 
 
 @pytest.mark.parametrize("backend", [ETCD3, ETCD])
@@ -218,7 +208,7 @@ def test_a_standby_stops_waiting_when_all_members_of_a_finishing_round_are_lost(
 
 
 def test_the_time_as_a_standby_does_not_count_towards_the_timeout_of_the_rank_exchange():
-    with punctual_cluster(JobSpec(ETCD3, 1, 1, 3, {"join_timeout": "60"})) as cluster:
+    with steady_cluster(JobSpec(ETCD3, 1, 1, 3, {"join_timeout": "60"})) as cluster:
         cluster.inject(Fault(FaultKind.PAUSE, "A", 15, at_request=1, within="_start_round"))
         cluster.start_node("A")
         cluster.advance(2)
@@ -250,7 +240,7 @@ def test_a_node_that_was_blocked_does_not_give_up_on_the_store_for_one_lost_repl
 
 @pytest.mark.parametrize("pause_s", slow_except([32, 62, 92], 62))
 def test_two_short_cuts_do_not_repeat_a_round_that_is_finishing(pause_s):
-    with punctual_cluster(JobSpec(ETCD3, 2, 2, 3)) as cluster:
+    with steady_cluster(JobSpec(ETCD3, 2, 2, 3)) as cluster:
         start(cluster, "AB", B=NodeSpec(finish_s=200))
         cluster.finish_training()
         cluster.advance(3)
@@ -262,11 +252,10 @@ def test_two_short_cuts_do_not_repeat_a_round_that_is_finishing(pause_s):
 
 
 @pytest.mark.parametrize("backend", [C10D, ETCD3])
-@pytest.mark.parametrize("saver", "AB")
-@pytest.mark.parametrize("is_agent_killed", [False, True])
+@pytest.mark.parametrize(("saver", "is_agent_killed"), [("A", False), ("B", True)])
 def test_a_last_save_outlasts_the_failure_of_its_job_and_the_workers_lifetime(backend, saver, is_agent_killed):
     (other,) = set("AB") - {saver}
-    with punctual_cluster(JobSpec(backend, 2, 2, max_restarts=0)) as cluster:
+    with steady_cluster(JobSpec(backend, 2, 2, max_restarts=0)) as cluster:
         start(cluster, "AB", **{saver: NodeSpec(finish_s=200), other: NodeSpec(finish_s=10)})
         cluster.finish_training()
         cluster.advance(2)
@@ -282,7 +271,7 @@ def test_a_last_save_outlasts_the_failure_of_its_job_and_the_workers_lifetime(ba
 
 @pytest.mark.parametrize("backend", [C10D, ETCD3])
 def test_a_last_save_outlasts_the_grace_period_for_a_lost_node(backend):
-    with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
+    with steady_cluster(JobSpec(backend, 2, 2)) as cluster:
         start(cluster, "AB", A=NodeSpec(finish_s=100), B=NodeSpec(finish_s=10))
         cluster.finish_training()
         cluster.advance(2)

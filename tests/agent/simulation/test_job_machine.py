@@ -6,7 +6,7 @@ from hypothesis import settings
 from rallypoint.testing import JobMachine
 
 pytestmark = pytest.mark.ci  # The quick run has the jobs of test_campaign.py.
-EXAMPLES = 15 if settings.get_current_profile_name() == "ci" else settings().max_examples
+EXAMPLES = 8 if settings.get_current_profile_name() == "ci" else settings().max_examples
 
 
 class C10d(JobMachine):

@@ -96,7 +96,7 @@ def test_no_fault_of_one_node_costs_a_step_or_the_processes_of_another(kind):
         check_no_worker_is_left(cluster)
 
 
-@pytest.mark.parametrize("kind", LOSSES)
+@pytest.mark.parametrize("kind", [FaultKind.KILL, FaultKind.POWER_OFF])
 def test_a_receiver_that_is_lost_during_the_copy_costs_nothing(kind):
     run = train("ABCD")
     with run.cluster as cluster:

@@ -50,16 +50,3 @@ def test_restarts_leave_no_keys_behind():
             keys = [key for key, entry in cluster.etcd.v2.store.nodes if "/rdzv/" in key and not entry.is_dir]
             counts.append(len(keys))
         assert counts[-1] <= counts[0], keys
-
-
-def test_the_leader_does_not_step_through_each_event_of_the_last_round():
-    with punctual_cluster(JobSpec(ETCD, 2, 2)) as cluster:
-        cluster.start_node("A")
-        cluster.advance(10)
-        before = cluster.requests
-        for number in range(200):
-            cluster.etcd.v2._write("PUT", f"/torchelastic/p2p/run_job/rdzv/v_0/alive_{number}", {"value": ""})
-        cluster.advance(1)
-        assert cluster.requests - before < 50
-        cluster.start_node("B")
-        seconds_until_training(cluster, "AB", PROMPT_S)

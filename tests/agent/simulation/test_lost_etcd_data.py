@@ -1,7 +1,7 @@
 """A run that is closed as a success has no recorded end if its job was mixed, or if etcd has lost the record."""
 
 import pytest
-from scripted_jobs import ETCD, ETCD3, ETCD_V2, log_of, punctual_cluster, seconds_until_training, start
+from scripted_jobs import ETCD, ETCD3, ETCD_V2, log_of, punctual_cluster, seconds_until_training, start, steady_cluster
 from test_closed_runs import lose_the_data, run_another_command_from_now_on
 
 from rallypoint.model.agent.job.messages import MISSED_ROSTER
@@ -95,15 +95,14 @@ def start_a_mixed_job(cluster, monkeypatch):
     "fault",
     [
         None,
-        Fault(FaultKind.PAUSE, "S", 30),
         Fault(FaultKind.PAUSE, "S", 3600),
         Fault(FaultKind.CUT_STORE, "S", 550),
         *(Fault(FaultKind.CUT_STORE, "S", 30, at_request=number, within="ShutOut") for number in (1, 3)),
     ],
-    ids=["no fault", "short pause", "long pause", "long outage", "outage at the record", "outage at the barrier"],
+    ids=["no fault", "long pause", "long outage", "outage at the record", "outage at the barrier"],
 )
 def test_a_standby_of_a_mixed_job_succeeds_with_it(backend, fault, monkeypatch):
-    with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
+    with steady_cluster(JobSpec(backend, 2, 2)) as cluster:
         start_a_mixed_job(cluster, monkeypatch)
         if fault is not None:
             cluster.inject(fault)
@@ -114,7 +113,7 @@ def test_a_standby_of_a_mixed_job_succeeds_with_it(backend, fault, monkeypatch):
 
 
 def test_a_standby_that_has_missed_the_last_round_of_a_mixed_job_succeeds_with_it(backend, monkeypatch):
-    with punctual_cluster(JobSpec(backend, 2, 2, max_restarts=1)) as cluster:
+    with steady_cluster(JobSpec(backend, 2, 2, max_restarts=1)) as cluster:
         start_a_mixed_job(cluster, monkeypatch)
         cluster.inject(Fault(FaultKind.PAUSE, "S", 120))
         cluster.advance(40)

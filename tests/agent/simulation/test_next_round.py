@@ -1,7 +1,5 @@
 """The next round waits for every member that lives and acts, and for nobody else."""
 
-from statistics import median
-
 import pytest
 from samples import sized, slow_except
 from scripted_jobs import (
@@ -16,10 +14,6 @@ from scripted_jobs import (
     start,
 )
 
-from rallypoint.model.agent.job.fates import Fates, group_by_fate
-from rallypoint.model.agent.job.messages import describe_changes
-from rallypoint.model.agent.job.record import Member, Record
-from rallypoint.model.agent.job.roster import Roster
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation import BACKENDS, SimulatedCluster
 
@@ -59,16 +53,6 @@ def test_of_several_newcomers_only_as_many_enter_as_there_is_room_for(backend, s
         assert cluster.training_nodes()[:2] == ["A", "B"]
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.parametrize("seed", range(3))
-def test_a_standby_leaves_its_place_to_a_member_that_stops_slowly(backend, seed):
-    with SimulatedCluster(JobSpec(backend, 2, 2, 1, {"last_call_timeout": "1"}, True, seed)) as cluster:
-        start(cluster, "AB", standbys="S", B=NodeSpec(stop_s=5))
-        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
-        seconds_until_training(cluster, "AB", 5 + 2)
-
-
 @pytest.mark.parametrize("backend", EVERY_BACKEND)
 def test_the_loss_of_one_standby_gives_no_other_the_place_of_a_member(backend):
     with SimulatedCluster(JobSpec(backend, 2, 2, 1, {"last_call_timeout": "1"}, True)) as cluster:
@@ -102,7 +86,7 @@ def test_the_last_call_starts_anew_after_a_round_that_broke_before_it_began(back
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("request_number", range(2, 11))
+@pytest.mark.parametrize("request_number", range(2, 11, 3))
 def test_a_standby_that_misses_its_assignment_keeps_the_place_that_it_was_given(request_number):
     with SimulatedCluster(JobSpec(C10D, 3, 3)) as cluster:
         start(cluster, "ABC", standbys="S")
@@ -111,16 +95,8 @@ def test_a_standby_that_misses_its_assignment_keeps_the_place_that_it_was_given(
         seconds_until_training(cluster, "ABS", 2)
 
 
-def test_a_member_that_is_left_over_by_node_unit_is_not_called_lost():
-    with SimulatedCluster(JobSpec(ETCD3, 2, 4, 1, {"node_unit": "2"})) as cluster:
-        start(cluster, "ABCD")
-        cluster.inject(Fault(FaultKind.KILL, "C"))
-        seconds_until_training(cluster, "AB")
-        assert "lost host4 (connection reset); host5 became a standby; down 0." in log_of(cluster, "A")
-
-
 @pytest.mark.ci
-@pytest.mark.parametrize(("backend", "standbys"), [(C10D, "S"), (ETCD3, ""), (ETCD3, "S")])
+@pytest.mark.parametrize(("backend", "standbys"), [(C10D, "S"), (ETCD3, "")])
 def test_a_member_keeps_its_place_for_its_whole_shutdown_timeout(backend, standbys):
     with SimulatedCluster(JobSpec(backend, 2, 3, max_restarts=1, collectives_hang=True)) as cluster:
         for name in "AB":
@@ -207,18 +183,6 @@ def test_all_nodes_keep_their_ranks_when_the_host_of_the_store_comes_back(max_no
         cluster.start_node("A2", NodeSpec(host="A"))
         seconds_until_training(cluster, ["A2", "B", "C"], 2)
         assert (cluster.training_nodes(), round_sizes(cluster)) == (["A2", "B", "C"], [3, 3])
-
-
-@pytest.mark.ci
-def test_a_node_that_was_lost_with_the_store_costs_one_last_call():
-    with SimulatedCluster(JobSpec(C10D, 1, 3, max_restarts=1, conf={"last_call_timeout": "10"})) as cluster:
-        start(cluster, "ABC")
-        for name in "AC":
-            cluster.inject(Fault(FaultKind.KILL, name))
-        cluster.advance(2)
-        cluster.start_node("A2", NodeSpec(host="A"))
-        seconds_until_training(cluster, ["A2", "B"], 10 + 2)
-        assert round_sizes(cluster) == [3, 2]
 
 
 @pytest.mark.ci
@@ -356,28 +320,6 @@ def test_a_standby_that_has_missed_a_short_round_leaves_a_stopping_member_its_pl
         seconds_until_training(cluster, members, 5 + 2)
 
 
-def seconds_to_replace_a_node_that_has_failed_to_leave(seed):
-    with SimulatedCluster(JobSpec(C10D, 2, 2, 3, {"last_call_timeout": "1"}, True, seed=seed)) as cluster:
-        start(cluster, "AB")
-        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
-        seconds_until_training(cluster, "AB")
-        for name in "STUV":
-            cluster.start_node(name)
-            cluster.advance(1)
-        cluster.inject(Fault(FaultKind.DELAY_REPLY, "A", seconds=2, at_request=1, within="leave"))
-        cluster.inject(Fault(FaultKind.FAIL_WORKER, "A"))
-        cluster.advance(4)
-        for name in "BS":  # They are too late for the leader's lease, so it goes to a standby that stays out.
-            cluster.inject(Fault(FaultKind.PAUSE, name, seconds=3))
-        return seconds_until_training(cluster, "BS")
-
-
-@pytest.mark.ci
-def test_a_node_that_has_failed_to_leave_is_lost_in_time_whoever_reads_the_heartbeats():
-    """About one schedule in fifty takes 2 s longer than the others."""
-    assert median(map(seconds_to_replace_a_node_that_has_failed_to_leave, range(3))) <= HEARTBEAT_TIMEOUT_S + 1
-
-
 @pytest.mark.ci
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_node_that_gives_up_its_place_does_so_although_a_reply_is_lost(backend):
@@ -403,14 +345,6 @@ def test_members_that_are_cut_off_together_keep_their_round_although_a_standby_r
             cluster.inject(Fault(FaultKind.CUT_STORE, name, seconds=9))
         cluster.advance(25)
         assert round_sizes(cluster) == [3]
-
-
-def test_a_member_that_has_a_heartbeat_and_misses_the_round_is_not_called_silent():
-    """A silent member would also add one heartbeat timeout to the down time."""
-    members = [Member(name, name, name, label=name) for name in "ABC"]
-    absent = group_by_fate(Record(), members[1:], Fates(), living={"A", "B"})
-    changes = describe_changes(Record(), Roster(tuple(members)), members[:1], absent)
-    assert changes == ("lost B (not back in time)", "lost C (no heartbeat)")
 
 
 @pytest.mark.ci

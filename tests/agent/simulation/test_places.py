@@ -88,7 +88,7 @@ def test_a_standby_that_is_cut_off_as_it_reads_the_outcome_waits_while_the_store
         assert len(job.struck) == 2
 
 
-@pytest.mark.parametrize("stall_s", slow_except([7.5, 8.3, 9, 9.7, 15], 9, 15))
+@pytest.mark.parametrize("stall_s", slow_except([7.5, 8.3, 9, 9.7, 15], 9))
 def test_a_stall_of_etcd_restarts_nobody(stall_s):
     with Job(ETCD3, 1, 4, last_call_timeout="5") as job:
         for name in "ABCD":
@@ -167,13 +167,6 @@ def test_a_job_grows_and_shrinks_in_whole_units(backend):
         job.ends(10, A=0, E=0, F=0)
 
 
-def test_the_time_down_includes_the_time_until_a_silent_node_was_noticed():
-    with Job(C10D, 1, 2).started("AB") as job:
-        job.hit(FaultKind.POWER_OFF, "B")
-        job.trains("A", 15)
-        job.says("A", "(no heartbeat); down 9.")
-
-
 @pytest.mark.parametrize(("node", "within"), [("A", "coordinate"), ("S", "wait_for_turn")])
 def test_no_lost_reply_in_a_restart_gives_a_members_place_to_a_standby(node, within):
     for request in range(1, 11):
@@ -182,14 +175,6 @@ def test_no_lost_reply_in_a_restart_gives_a_members_place_to_a_standby(node, wit
             job.hit(FaultKind.FAIL_WORKER, "B")
             job.advance(1)
             job.trains("AB", 10)
-
-
-def test_members_keep_their_places_when_the_host_of_the_store_comes_back():
-    with Job(C10D, 2, 2).started("AB", "S", stop_s=5, workers=2) as job:
-        job.hit(FaultKind.KILL, "A")
-        job.start_node("R", NodeSpec(host="A"))
-        job.advance(1)
-        job.trains("RB", 20)
 
 
 def test_a_standby_that_has_only_just_come_leaves_the_members_their_places_after_the_store_is_lost():

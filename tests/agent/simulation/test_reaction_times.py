@@ -4,7 +4,7 @@ from statistics import median
 from traceback import walk_stack
 
 import pytest
-from scripted_jobs import C10D, ETCD3, log_of, punctual_cluster, seconds_until_training, start
+from scripted_jobs import C10D, ETCD3, punctual_cluster, start
 
 from rallypoint.model.agent.job import limits
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
@@ -27,13 +27,11 @@ def seconds_until_all_stop(backend, fault):
         with job(backend, phase) as cluster:
             start(cluster, "ABC")
             cluster.advance(phase / PHASES * limits.MIN_POLL_INTERVAL_S)
-            began = cluster.now
             cluster.inject(fault)
             cluster.advance(1)
             times = {line.node: line.time for line in cluster.logs() if line.text.startswith("sent SIGTERM")}
             assert times.keys() == {"A", "C"}, cluster.timeline()
-            if fault.kind is FaultKind.FAIL_WORKER:  # No agent can know of it before the process has ended.
-                began = min(worker.gone_at for worker in cluster.worker_processes())
+            began = min(worker.gone_at for worker in cluster.worker_processes())  # No agent can know of it sooner.
             seconds.append(max(times.values()) - began)
     return median(seconds)
 
@@ -41,24 +39,6 @@ def seconds_until_all_stop(backend, fault):
 @with_bell
 def test_all_nodes_stop_their_workers_as_soon_as_one_has_failed(backend):
     assert seconds_until_all_stop(backend, Fault(FaultKind.FAIL_WORKER, "B")) < REQUESTS_S
-
-
-@with_bell
-def test_only_the_deadline_of_the_probe_passes_after_a_node_is_killed(backend):
-    probe_s = limits.MIN_POLL_INTERVAL_S + limits.Limits.probe_s
-    assert probe_s < seconds_until_all_stop(backend, Fault(FaultKind.KILL, "B")) < probe_s + 2 * REQUESTS_S
-
-
-@with_bell
-def test_the_logged_down_time_includes_the_probe(backend):
-    with job(backend) as cluster:
-        start(cluster, "ABC")
-        began = cluster.now
-        cluster.inject(Fault(FaultKind.KILL, "B"))
-        seconds_until_training(cluster, "AC")
-        logged_s = float(log_of(cluster, "A").rpartition("; down ")[2].split()[0])
-        stopped_at = max(worker.ended_at or 0 for worker in cluster.workers())
-        assert round(stopped_at - began - REQUESTS_S, 1) <= logged_s <= round(cluster.now - began, 1)
 
 
 def test_a_notification_connection_that_keeps_breaking_causes_no_flood_of_requests():

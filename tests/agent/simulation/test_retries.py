@@ -3,7 +3,15 @@
 import sys
 
 import pytest
-from scripted_jobs import C10D, ETCD3, EVERY_BACKEND, log_of, punctual_cluster, seconds_until_training, start
+from scripted_jobs import (
+    C10D,
+    ETCD3,
+    EVERY_BACKEND,
+    log_of,
+    seconds_until_training,
+    start,
+    steady_cluster,
+)
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, Outcome
 
@@ -25,14 +33,14 @@ def final_among(cluster, nodes):
 @pytest.mark.parametrize("backend", EVERY_BACKEND)
 @pytest.mark.parametrize(("restarts", "code"), [(0, 1), (5, 42)])
 def test_a_failure_of_the_training_is_final_for_members_and_standbys(backend, restarts, code):
-    with punctual_cluster(JobSpec(backend, 2, 2, restarts, conf=CONF)) as cluster:
+    with steady_cluster(JobSpec(backend, 2, 2, restarts, conf=CONF)) as cluster:
         start(cluster, "AB", "C")
         cluster.agents["B"].workers[0].end(Outcome.FAILED, code)
         assert final_among(cluster, "ABC") == "ABC"
 
 
 def test_a_lost_node_is_not_final_until_a_retry_has_found_the_run_closed():
-    with punctual_cluster(JobSpec(ETCD3, 2, 2, 0, conf=CONF)) as cluster:
+    with steady_cluster(JobSpec(ETCD3, 2, 2, 0, conf=CONF)) as cluster:
         start(cluster, "AB")
         cluster.inject(Fault(FaultKind.POWER_OFF, "B"))
         cluster.agents["A"].workers[0].end(Outcome.FAILED, 1)
@@ -43,7 +51,7 @@ def test_a_lost_node_is_not_final_until_a_retry_has_found_the_run_closed():
 
 
 def test_a_signal_is_not_final_even_if_it_takes_the_store_away():
-    with punctual_cluster(JobSpec(C10D, 1, 3, 0, conf=CONF)) as cluster:
+    with steady_cluster(JobSpec(C10D, 1, 3, 0, conf=CONF)) as cluster:
         start(cluster, "ABC")
         cluster.inject(Fault(FaultKind.TERMINATE, "C"))
         seconds_until_training(cluster, "AB")
@@ -52,7 +60,7 @@ def test_a_signal_is_not_final_even_if_it_takes_the_store_away():
 
 
 def test_failed_workers_are_not_final_without_the_store():
-    with punctual_cluster(JobSpec(C10D, 2, 2, 0, conf=CONF)) as cluster:
+    with steady_cluster(JobSpec(C10D, 2, 2, 0, conf=CONF)) as cluster:
         start(cluster, "AB")
         cluster.inject(Fault(FaultKind.POWER_OFF, "A"))
         cluster.agents["B"].workers[0].end(Outcome.FAILED, 1)
@@ -60,6 +68,6 @@ def test_failed_workers_are_not_final_without_the_store():
 
 
 def test_a_timeout_is_not_final():
-    with punctual_cluster(JobSpec(ETCD3, 2, 2, 0, conf=CONF)) as cluster:
+    with steady_cluster(JobSpec(ETCD3, 2, 2, 0, conf=CONF)) as cluster:
         cluster.start_node("A")
         assert final_among(cluster, "A") == ""

@@ -2,7 +2,17 @@
 
 import pytest
 from samples import slow_except
-from scripted_jobs import C10D, ETCD, ETCD3, ETCD_V2, punctual_cluster, round_sizes, seconds_until_training, start
+from scripted_jobs import (
+    C10D,
+    ETCD,
+    ETCD3,
+    ETCD_V2,
+    punctual_cluster,
+    round_sizes,
+    seconds_until_training,
+    start,
+    steady_cluster,
+)
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 from rallypoint.testing.simulation.network import Server
@@ -26,7 +36,7 @@ def delay_replies(node, delay_s, monkeypatch):
 @pytest.mark.parametrize("node", "ABC")
 @pytest.mark.parametrize("delay_s", slow_except([2, 4], 4))
 def test_a_node_behind_a_slow_link_keeps_its_place(node, delay_s, monkeypatch):
-    with punctual_cluster(JobSpec(C10D, 2, 3)) as cluster:
+    with steady_cluster(JobSpec(C10D, 2, 3)) as cluster:
         start(cluster, "ABC")
         delayed = delay_replies(node, delay_s, monkeypatch)
         cluster.advance(60)

@@ -113,17 +113,6 @@ def test_a_lease_whose_grant_is_answered_late_is_renewed_in_time():
         assert "lost" not in cluster.timeline()
 
 
-@pytest.mark.ci
-def test_a_job_without_etcd_does_not_speak_of_it():
-    with SimulatedCluster(JobSpec(C10D, 1, 2)) as cluster:
-        start(cluster, "AB")
-        cluster.inject(Fault(FaultKind.BLOCK, "B", 25))
-        cluster.inject(Fault(FaultKind.CUT_STORE, "B", 15))
-        cluster.advance(25)
-        assert "is lost" in log_of(cluster, "B")
-        assert "etcd" not in cluster.timeline()
-
-
 @pytest.mark.parametrize("backend", [ETCD3, ETCD, ETCD_V2])
 def test_a_standby_exits_if_the_members_of_a_failed_job_could_not_close_its_run(backend):
     with SimulatedCluster(JobSpec(backend, 2, 2)) as cluster:

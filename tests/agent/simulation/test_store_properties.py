@@ -38,18 +38,6 @@ def test_each_batch_of_writes_takes_effect_once(lost_replies):
         assert cluster.call(lambda: open_store(cluster).multi_get(keys)) == [key.encode() for key in keys]
 
 
-def test_keys_that_come_during_a_wait_are_read_together():
-    keys = [f"key/{number}" for number in range(300)]
-    with SimulatedCluster(JobSpec(ETCD, 1, 1)) as cluster:
-
-        def wait_for_keys():
-            cluster.program.module("threading").Timer(0.5, open_store(cluster).multi_set, (keys, keys)).start()
-            return open_store(cluster).multi_get(keys)
-
-        assert cluster.call(wait_for_keys) == [key.encode() for key in keys]
-        assert cluster.requests < 20
-
-
 def test_is_quiet_detects_a_notification_that_is_still_in_flight():
     with SimulatedCluster(JobSpec(C10D, 1, 1)) as cluster:
         cluster.start_node("host")

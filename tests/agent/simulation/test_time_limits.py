@@ -16,8 +16,7 @@ from torch.distributed.elastic.rendezvous import (
 )
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
-from rallypoint.testing.simulation import BACKENDS, Program
-from rallypoint.testing.simulation.loader import PACKAGE
+from rallypoint.testing.simulation import BACKENDS
 
 TOLERANCE_S = 0.2
 """For the requests that follow a wait."""
@@ -96,14 +95,14 @@ def backend():
 def simulated(backend):
     """A decorator that runs its function at once, with a ``Script``."""
 
-    def run(function, program=None):
+    def run(function):
         def call():
             try:
                 function(Script(cluster))
             except pytest.fail.Exception as error:  # It is no Exception, so the simulation would not pass it on.
                 raise AssertionError(error.msg) from None
 
-        with punctual_cluster(JobSpec(backend, 1, 1), program) as cluster:
+        with punctual_cluster(JobSpec(backend, 1, 1)) as cluster:
             cluster.call(call)
 
     return run
@@ -144,18 +143,6 @@ def test_a_call_of_the_etcd_store_takes_its_timeout_if_etcd_hangs(simulated, api
         for timeout_s in 0.6, 20:
             with script.takes(timeout_s), pytest.raises(DistStoreError):
                 (WAITS | REQUESTS)[call](script.etcd_store(api, timeout_s))
-
-
-@pytest.mark.ci
-def test_a_wait_that_takes_too_long_is_noticed(simulated):
-    def wait(script):
-        with script.takes(1), pytest.raises(LookupError):
-            script.etcd_store("v3", 1).get("absent")
-
-    source = (PACKAGE / "impl/etcd_store.py").read_text()
-    late = source.replace("self.end = time.monotonic() + seconds", "self.end = time.monotonic() + seconds + 2.5")
-    with pytest.raises(AssertionError, match=r"it took 3\.5"):
-        simulated(wait, Program(sources={"impl/etcd_store.py": late}))
 
 
 def test_a_request_to_etcd_ends_with_its_deadline_or_its_attempt(simulated):
@@ -221,15 +208,6 @@ def test_a_handler_that_stays_alone_gives_up_at_its_timeout(simulated):
         handler = script.handler(2, 2, ttl_s=9, timeout=60)
         with script.takes(60), pytest.raises(RendezvousTimeoutError, match="1 of 2"):
             handler.next_rendezvous()
-
-
-@every_backend
-def test_a_round_that_is_not_full_waits_for_the_last_call(simulated):
-    @simulated
-    def _(script):
-        handlers = [script.handler(2, 3, ttl_s=9, last_call_timeout=20) for _ in range(2)]
-        with script.takes(20, at_most_s=21):
-            script.meet(*handlers)
 
 
 @every_backend

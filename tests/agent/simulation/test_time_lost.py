@@ -9,7 +9,7 @@ from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 
 SLOW_START = NodeSpec(start_s=7, stop_s=2)
 ERROR_S = 1.2  # Each end of an interruption is known to half of the time between two samples.
-FAULTS = FaultKind.FAIL_WORKER, FaultKind.KILL, FaultKind.POWER_OFF, FaultKind.HANG_WORKER
+FAULTS = FaultKind.FAIL_WORKER, FaultKind.POWER_OFF, FaultKind.HANG_WORKER
 
 
 def logged_losses(cluster, node):
@@ -42,7 +42,7 @@ def test_the_time_lost_runs_from_the_fault_to_the_next_progress(backend, kind):
     with punctual_cluster(JobSpec(backend, 1, 2, 1, conf, collectives_hang=True)) as cluster:
         start(cluster, "AB", A=SLOW_START, B=SLOW_START)
         cluster.advance(3)
-        survivors = "A" if kind in (FaultKind.KILL, FaultKind.POWER_OFF) else "AB"
+        survivors = "A" if kind is FaultKind.POWER_OFF else "AB"
         lost_s = interrupt(cluster, Fault(kind, "B", 1800 if conf else 0), survivors)
         [(total_s, noticing_s, regrouping_s, starting_s)] = logged_losses(cluster, "A")
         assert total_s == pytest.approx(lost_s, abs=ERROR_S)

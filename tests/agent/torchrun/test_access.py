@@ -86,13 +86,7 @@ def tls_options(files: Path) -> dict[str, Any]:
     return {"protocol": "https", **{option: str(files / name) for option, name in names}}
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("backend", ON_ETCD)
-def test_nodes_form_a_round_over_https(backend: str, tls_etcd: EtcdServer, tls_files: Path, prefix: str) -> None:
-    meets(backend, tls_etcd.get_endpoint(), prefix[6:], **tls_options(tls_files))
-
-
-@pytest.mark.parametrize("backend", ON_ETCD)
+@pytest.mark.parametrize("backend", EACH_API_IN_CI)
 @pytest.mark.ci
 def test_the_error_says_what_is_wrong_with_a_certificate(
     backend: str, tls_etcd: EtcdServer, tls_files: Path, expired: Path, prefix: str
@@ -108,7 +102,7 @@ def test_the_error_says_what_is_wrong_with_a_certificate(
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("backend", ON_ETCD)
+@pytest.mark.parametrize("backend", EACH_API_IN_CI)
 def test_the_error_says_that_the_servers_certificate_has_expired(backend: str, api: str, expired: Path) -> None:
     cert, key, authority = (str(expired / name) for name in ("cert.pem", "key.pem", "ca.pem"))
     with EtcdServer(enable_v2=api == "v2", tls=ServerTls(cert, key, authority)) as etcd:

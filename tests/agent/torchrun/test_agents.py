@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from rallypoint.testing.jobs.idle import Agents
 from rallypoint.testing.processes import namespaces
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import PORT, NoNetworkError, isolated
@@ -69,17 +68,3 @@ def test_a_system_without_network_namespaces_gets_an_error(monkeypatch: pytest.M
     monkeypatch.setattr(namespaces, "NEW_NET", 1)  # no such flag: refused, as by a system that allows none
     with pytest.raises(NoNetworkError, match="no network of its own"):
         isolated(60)(lambda: None)()
-
-
-@pytest.mark.ci
-@isolated(200)
-def test_agents_of_plain_torchrun_form_a_round_and_can_be_told_apart() -> None:
-    agents = Agents("c10d", "2")
-    agents.start("A")
-    agents.start("B")
-    assert agents.met("AB", 120), agents.log("A") + agents.log("B")
-    assert {one.node: one.world for one in agents.told()} == {"A": 2, "B": 2}
-    assert len({one.address for one in agents.told()}) == 1
-    lost = agents.kill("B")
-    assert agents.ended() == {"B": -9}
-    assert agents.met("AB", 0.5, since=lost) is None

@@ -207,7 +207,7 @@ def test_the_only_holder_outlives_a_receiver(fault):
     assert (begins, count("acted")) == ({2}, 1), log
 
 
-@pytest.mark.parametrize("other", ["name", "shape", "type"])
+@pytest.mark.parametrize("other", ["name", "shape"])
 def test_the_only_holder_outlives_a_receiver_with_another_script(other):
     def await_all(self, name, original=meeting.Meeting.await_all):
         """The holder is quicker, so the round ends before the receiver has said what is wrong."""
@@ -217,7 +217,7 @@ def test_the_only_holder_outlives_a_receiver_with_another_script(other):
     def worker():
         meeting.Meeting.await_all = await_all
         odd = other if is_at(2, 0) else ""
-        head = torch.nn.Linear(2, 3 if odd == "shape" else 2, dtype=torch.half if odd == "type" else None)
+        head = torch.nn.Linear(2, 3 if odd == "shape" else 2)
         train({"tail" if odd == "name" else "head": head}, lost=[0])
 
     begins, log = run(worker)

@@ -55,7 +55,7 @@ def final_weights(job):
 
 @pytest.mark.parametrize(
     ("example", "repeated"),
-    [("train_survivors.py", 0), ("train_survivors_fsdp2.py", 5 + 10)],
+    [("train_survivors.py", 0), pytest.param("train_survivors_fsdp2.py", 5 + 10, marks=pytest.mark.slow)],
 )
 @isolated(600)
 def test_an_example_survives_two_kills_with_the_same_weights(example, repeated):

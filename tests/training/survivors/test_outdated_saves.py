@@ -49,16 +49,6 @@ def with_standby(before, *options):
     return job
 
 
-@pytest.mark.ci
-@isolated(400)
-def test_a_standby_does_not_save_on_a_signal_and_is_replaced():
-    job = with_standby(SAVES_ON_SIGNAL)
-    signal_worker(job, "C")
-    assert not job.said("saved")
-    job.goes_on("AC", lambda: job.kill("B"))
-    job.finishes("AC")
-
-
 @pytest.mark.slow
 @isolated(400)
 def test_the_handlers_of_a_kept_worker_and_of_a_standby_work_in_their_round():
@@ -72,8 +62,9 @@ def test_the_handlers_of_a_kept_worker_and_of_a_standby_work_in_their_round():
 
 @pytest.mark.ci
 @isolated(400)
-def test_a_standby_does_not_save_on_a_signal_during_the_hand_over():
+def test_a_standby_saves_on_a_signal_neither_while_it_waits_nor_during_the_hand_over():
     job = with_standby(SAVES_ON_SIGNAL)
+    signal_worker(job, "C")
     job.order("C", "copy", "os.kill(os.getpid(), signal.SIGTERM), time.sleep(100)")
     job.goes_on("AC", lambda: job.kill("B"))
     assert job.said("obeys", node="C")

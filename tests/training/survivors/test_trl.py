@@ -197,8 +197,6 @@ def test_tested_constructors_keep_the_state_and_others_go_back(tmp_path):
         "sft": Script("SFT", lora={}, settings=ACCUMULATING, parses_first=True, splits_data=True),
         "own-reference": Script("DPO", settings={"bf16": True}, has_own_reference=True),
         "new-adapter": Script("DPO", lora={}, trains_norm=True),
-        "trained-adapter": Script("DPO", lora={"init_lora_weights": False}),
-        "precomputed": Script("DPO", settings=PRECOMPUTED),
     }
     for name, script in kept.items():
         assert compare_with_plain_run(tmp_path / name, script, ONCE) == (3, 1, False), name
@@ -212,6 +210,8 @@ def test_a_training_outlasts_all_of_its_first_workers(tmp_path):
     scripts = {
         "seq2seq": Script("Seq2Seq"),
         "whole": Script("DPO"),
+        "trained-adapter": Script("DPO", lora={"init_lora_weights": False}),
+        "precomputed": Script("DPO", settings=PRECOMPUTED),
         "both": Script("DPO", lora={}, settings=PRECOMPUTED, parses_first=True),
         "mixed": Script("DPO", lora={"init_lora_weights": "pissa"}, settings={"bf16": True}),
         "dora": Script("DPO", lora={"use_dora": True}),
