@@ -11,7 +11,7 @@ from launchers import Launcher
 from machine import idle_traffic, process_tree
 from results import Values
 
-from rallypoint.testing.jobs.torchrun_job import TorchrunJob
+from rallypoint.testing.agent.jobs.torchrun_job import TorchrunJob
 
 START_TIMEOUT_S = 90
 RECOVERY_TIMEOUT_S = 60

@@ -18,8 +18,8 @@ from typing import NamedTuple
 from unittest import mock
 
 from rallypoint.testing import Fault, FaultKind, JobSpec
+from rallypoint.testing.agent.simulation.cluster import LAUNCH_S
 from rallypoint.testing.simulation import SimulatedCluster
-from rallypoint.testing.simulation.cluster import LAUNCH_S
 from rallypoint.testing.simulation.network import Control, Socket
 
 RESULTS = Path(__file__).with_name("results") / "restart_traffic.json"

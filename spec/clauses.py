@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import inspect
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 
+from rallypoint.layers import LAYERS
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.definitions import Definition, parse_definitions
-from rallypoint.spec.protocols import MODELLED, Protocol
+from rallypoint.spec.parts import Protocol
+from rallypoint.spec.protocols import MODELLED
 from rallypoint.spec.sources import IS_CLONE, ROOT, tla_modules
 from rallypoint.tla.tools.tables import read, typed
 
@@ -48,6 +50,19 @@ class Clause:
 
 
 @dataclass(frozen=True, slots=True)
+class Addition:
+    """What a layer adds to a clause of the reference."""
+
+    id: str
+    code: tuple[str, ...] = ()
+    tests: tuple[str, ...] = ()
+    defects: tuple[str, ...] = ()
+
+    def add_to(self, it: Clause) -> Clause:
+        return replace(it, code=it.code + self.code, tests=it.tests + self.tests, defects=it.defects + self.defects)
+
+
+@dataclass(frozen=True, slots=True)
 class Place:
     """A line of a file, the file below ``ROOT``."""
 
@@ -59,12 +74,23 @@ class Place:
 
 
 def load_clauses(file: Path = CLAUSES) -> list[Clause]:
-    """The clauses in their order. Raises UnusableError for a file that is none, and for an id that comes twice."""
+    """Return the clauses of this file, and then those in the folders of the layers beside it.
+
+    Raises UnusableError for a file that is none, and for an id that comes twice.
+    """
     todo = "see spec/clauses.py for what a clause has"
-    try:
-        clauses = list(typed("clause", read(file).get("clause"), tuple[Clause, ...], file.name))
-    except UnusableError as error:
-        raise UnusableError("no clauses", f"{file}: {error.what}", todo) from error
+    clauses: list[Clause] = []
+    for path in (file, *filter(Path.is_file, (file.parent / layer / file.name for layer in LAYERS))):
+        try:
+            tables = read(path)
+            clauses += typed("clause", tables.get("clause"), tuple[Clause, ...], path.name)
+            added = typed("addition", tables.get("addition", []), tuple[Addition, ...], path.name)
+        except UnusableError as error:
+            raise UnusableError("no clauses", f"{path}: {error.what}", todo) from error
+        for addition in added:
+            if all(clause.id != addition.id for clause in clauses):
+                raise UnusableError("an addition to no clause", f"{path}: {addition.id}", todo)
+            clauses = [addition.add_to(clause) if clause.id == addition.id else clause for clause in clauses]
     ids = [clause.id for clause in clauses]
     if twice := {name for name in ids if ids.count(name) > 1}:
         raise UnusableError("a clause comes twice", f"{file}: {', '.join(sorted(twice))}", todo)

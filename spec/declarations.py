@@ -14,7 +14,8 @@ from typing import Any
 
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.definitions import REST, Definition, parse_definitions
-from rallypoint.spec.protocols import Protocol, of_module
+from rallypoint.spec.parts import Protocol
+from rallypoint.spec.protocols import of_module
 from rallypoint.spec.sources import ROOT, tla_modules
 from rallypoint.tla.tools.constants import field_name
 from rallypoint.tla.tools.graph import RESULTS

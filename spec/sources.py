@@ -14,7 +14,8 @@ from pathlib import Path
 
 import rallypoint.model
 from rallypoint.model.errors import UnusableError
-from rallypoint.spec.protocols import Protocol, of_module
+from rallypoint.spec.parts import Protocol
+from rallypoint.spec.protocols import of_module
 from rallypoint.tla.tools.manifest import Config
 
 ROOT = Path(rallypoint.model.__path__[0]).resolve().parent

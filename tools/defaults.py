@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from rallypoint.spec.declarations import manifest_file, switches
-from rallypoint.spec.protocols import MODELLED, Protocol
+from rallypoint.spec.parts import Protocol
+from rallypoint.spec.protocols import MODELLED
 from rallypoint.spec.sources import ROOT, tla_modules
 from rallypoint.tla.tools.modules import read_source, settable, uncommented
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from rallypoint.testing.agent.invariants.catalog import PROMISES_BY_TOPIC, REGRESSION_CHECKS_BY_TOPIC
+from rallypoint.testing.agent.invariants.history import simulated, simulated_to_its_end
+from rallypoint.testing.agent.invariants.promises.any_rendezvous import INVARIANTS
+from rallypoint.testing.agent.invariants.promises.protocol import recorded_to_its_end
+from rallypoint.testing.agent.invariants.regressions.costs import has_budget
 from rallypoint.testing.handlers import checker
-from rallypoint.testing.invariants.catalog import PROMISES_BY_TOPIC, REGRESSION_CHECKS_BY_TOPIC
 from rallypoint.testing.invariants.definition import Excuse, Promise, Promises
-from rallypoint.testing.invariants.history import simulated, simulated_to_its_end
-from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
-from rallypoint.testing.invariants.promises.protocol import recorded_to_its_end
-from rallypoint.testing.invariants.regressions.costs import has_budget
 
 PROMISES = {"Every rendezvous": INVARIANTS, **PROMISES_BY_TOPIC}
 TOPICS = PROMISES | REGRESSION_CHECKS_BY_TOPIC

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from rallypoint.model.agent.job.events import Stepped
 from rallypoint.spec.sources import ROOT
+from rallypoint.testing.agent.simulation.cluster import SimulatedCluster
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
-from rallypoint.testing.simulation.cluster import SimulatedCluster
 from rallypoint.tla.tools.agent.trace_job import parse_trace
 
 FOLDER = ROOT / "spec/agent/scenarios"

@@ -17,7 +17,8 @@ from functools import cache
 from pathlib import Path
 
 from rallypoint.model.errors import UnusableError
-from rallypoint.spec.protocols import MODELLED, Protocol, of_module
+from rallypoint.spec.parts import Protocol
+from rallypoint.spec.protocols import MODELLED, of_module
 from rallypoint.tla import find_files
 from rallypoint.tla.tools import tlc
 from rallypoint.tla.tools.manifest import Config, load_manifest

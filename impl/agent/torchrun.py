@@ -68,10 +68,12 @@ def rallypoint_c10d() -> Creator:
     """``--rdzv-backend=rallypoint-c10d``: the protocol of PyTorch's ``c10d``, on a TCPStore that one node hosts."""
 
     def create(params: RendezvousParameters) -> RendezvousHandler:
+        from rallypoint.impl.agent.job.record import read_host_lifetime_s
         from rallypoint.impl.agent.launch_line import read_launch_line
         from rallypoint.impl.dynamic_rendezvous import create_c10d_handler
 
-        factory = partial(create_c10d_handler, is_master=read_launch_line(params.min_nodes, params.max_nodes).is_master)
+        is_master = read_launch_line(params.min_nodes, params.max_nodes).is_master
+        factory = partial(create_c10d_handler, is_master=is_master, read_host_lifetime_s=read_host_lifetime_s)
         return _create(factory, with_own_id(params) if params.max_nodes == 1 else _with_endpoint(params))
 
     return _explaining_errors(create, "c10d")

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import functools
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
 
 import click
 
-from rallypoint.cli.check.devices import Devices, find_devices
+from rallypoint.cli.check.devices import find_devices
 from rallypoint.cli.check.stateful import check_examples
 from rallypoint.cli.shared.console import table, wide_console
+from rallypoint.cli.shared.live_parts import Choices, Part, Tell
 from rallypoint.cli.shared.options import file_option, number_option
 from rallypoint.cli.shared.progress import activity
+from rallypoint.layers import additions
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec.sources import put_clone_on_path
-from rallypoint.testing.campaign import search, summarize
 from rallypoint.testing.handlers.machine import RendezvousMachine
 from rallypoint.testing.handlers.machine_runner import find_violation, run_machine
 from rallypoint.testing.handlers.machines import (
@@ -31,46 +31,9 @@ from rallypoint.testing.handlers.machines import (
 )
 from rallypoint.testing.processes import network
 from rallypoint.testing.results import Violation, defect_of
-from rallypoint.testing.simulation import BACKENDS
-from rallypoint.testing.target import Target
 
-Tell: TypeAlias = Callable[[str], object]
-JOB_OPTIONS = ("--backend", "--endpoint", "--examples", "--device")
 EXAMPLES = {"ci": 2, "nightly": 15, "deep": 75}
 """The real examples of the state machine in each profile. One takes about a minute."""
-
-
-class Choices(NamedTuple):
-    """What the user has chosen beside the parts and the profile."""
-
-    seed: int
-    backends: tuple[str, ...] = ()
-    endpoint: str = ""
-    examples: int | None = None
-    devices: Devices | None = None
-    coverage: Path | None = None
-
-    @property
-    def options(self) -> set[str]:
-        """The names of those ``JOB_OPTIONS`` that the user has given."""
-        values = self.backends, self.endpoint, self.examples, self.devices
-        return {option for option, value in zip(JOB_OPTIONS, values, strict=True) if value}
-
-
-class Part(NamedTuple):
-    """One kind of live test."""
-
-    about: str
-    sizes: Mapping[str, Any]
-    """The size of this part in each profile that has it."""
-    play: Callable[[Any, Choices, Tell], str]
-    """Runs the part in a given size, and returns a verdict."""
-    listens: bool = False
-    """Whether it needs a network of its own."""
-    options: tuple[str, ...] = ()
-    """The ``JOB_OPTIONS`` that this part accepts."""
-    is_own: bool = False
-    """Whether it is one of the project's own tests, which run only in a clone and only if they are named."""
 
 
 def _machine_part(about: str, machine: type[RendezvousMachine], sizes: Mapping[str, int] = EXAMPLES) -> Part:
@@ -108,15 +71,6 @@ def _pytorch_part(machine: type[RendezvousMachine]) -> Part:
     return Part(about, dict.fromkeys(LONGER_PROFILES, 15), find_defect)
 
 
-def _run_whole_jobs(examples: int, choices: Choices, tell: Tell) -> str:
-    """Jobs whose workers import torch are slower, so by default they are fewer and run on one backend."""
-    device, environment = (choices.devices.kind, choices.devices.environment) if choices.devices else ("", None)
-    names = choices.backends or (("rallypoint-etcd3",) if choices.endpoint or device else BACKENDS)
-    targets = [Target(name, choices.endpoint, device, environment) for name in dict.fromkeys(names)]
-    results = search(targets, choices.examples or (examples // 4 if device else examples), choices.seed, tell)
-    return summarize(results, tell)
-
-
 def _run_walks(profile: str, choices: Choices, tell: Tell) -> str:
     put_clone_on_path("rallypoint live walks")
     from tools.walks.profiles import play_profile
@@ -143,13 +97,7 @@ PARTS: Mapping[str, Part] = {
         "ours" if machine is ETCD else name.removeprefix("rallypoint-"): _machine_part(EVERY_FAULT, machine)
         for name, machine in MACHINES_FOR_TLC.items()
     },
-    "jobs": Part(
-        "whole torchrun jobs of real agents, with random faults",
-        {"ci": 12, "nightly": 300, "deep": 2000},
-        _run_whole_jobs,
-        listens=True,
-        options=JOB_OPTIONS,
-    ),
+    **{name: part for layer in additions("cli", "live") for name, part in layer.PARTS.items()},
     "mixed": _machine_part(MIXED, EtcdMachine),
     "mixed-dynamic": _machine_part(MIXED, C10dMachine, LONGER_PROFILES),
     "cluster": _machine_part(

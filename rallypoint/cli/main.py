@@ -18,6 +18,7 @@ from typing import NamedTuple
 import click
 
 from rallypoint.cli.shared.progress import report_progress
+from rallypoint.layers import additions
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 
@@ -42,12 +43,13 @@ class SubCommand(NamedTuple):
     section: str = FOR_VERIFYING
 
 
+def _added_commands(section: str) -> dict[str, SubCommand]:
+    tables = (it.FOR_JOBS if section == FOR_JOBS else it.FOR_VERIFYING for it in additions("cli", "commands"))
+    return {name: SubCommand(module, summary, section) for table in tables for name, (module, summary) in table.items()}
+
+
 SUB_COMMANDS: Mapping[str, SubCommand] = {
-    "status": SubCommand(".status.command", "Show running jobs, their missing nodes, and what happens next.", FOR_JOBS),
-    "drain": SubCommand(".operate.drain", "Take a host out of a running job.", FOR_JOBS),
-    "restart": SubCommand(".operate.restart", "Start a job's workers anew, with changed code.", FOR_JOBS),
-    "stop": SubCommand(".operate.stop", "End a running job, and let its workers save.", FOR_JOBS),
-    "gc": SubCommand(".gc", "List keys that ended jobs have left in etcd; --remove deletes them.", FOR_JOBS),
+    **_added_commands(FOR_JOBS),
     "doctor": SubCommand(".doctor.command", "Check the environment, and say how to get what is missing.", FOR_JOBS),
     "check": SubCommand(".check.command", "Check everything: model, TLA+ specification, real jobs."),
     "explore": SubCommand(
@@ -59,8 +61,7 @@ SUB_COMMANDS: Mapping[str, SubCommand] = {
     "defects": SubCommand(".defects", "Reproduce PyTorch's rendezvous bugs, and run the same scenarios on ours."),
     "conform": SubCommand(".conform.command", "Run PyTorch's own rendezvous tests on its modules and on ours."),
     "live": SubCommand(".live", "Run random jobs with real processes and injected faults."),
-    "simulate": SubCommand(".simulate", "Run thousands of random jobs on a simulated clock and network."),
-    "compare": SubCommand(".compare", "Run the same real jobs on several backends, and compare their properties."),
+    **_added_commands(FOR_VERIFYING),
     "replay": SubCommand(".replay", "Run a job again, from the schedule that a failure printed or saved."),
     "npu": SubCommand(".npu", "Run a program of your own on emulated or real NPUs."),
     "trace": SubCommand(".trace", "Validate recorded traces, or watch a running job on etcd."),

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
-import time
-from collections.abc import Callable
 from dataclasses import asdict
 from importlib import import_module
 from pathlib import Path
@@ -15,10 +12,11 @@ from typing import Any
 import click
 
 from rallypoint.cli.shared.options import FILE, json_option, write_json
+from rallypoint.layers import additions
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
-from rallypoint.testing.cluster import Cluster, ClusterError, Fault, JobSpec, NodeKind
+from rallypoint.testing.cluster import NodeKind
 from rallypoint.testing.handlers.checker import HANDLER_INVARIANTS
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.session import replay_handlers
@@ -26,12 +24,9 @@ from rallypoint.testing.handlers.subclasses import find_bugs
 from rallypoint.testing.model_walks import paths, walks
 from rallypoint.testing.model_walks.paths import ModelPath
 from rallypoint.testing.model_walks.walks import Walk
-from rallypoint.testing.real import RealCluster
-from rallypoint.testing.results import Result, Violation, defect_of, describe_count
-from rallypoint.testing.run import replay
+from rallypoint.testing.results import Violation, defect_of, describe_count
 from rallypoint.testing.schedule import Schedule, Start
 from rallypoint.testing.schedule_reader import load_schedule
-from rallypoint.testing.simulation import SimulatedCluster
 
 LONGEST = 1 << 20  # The largest schedule in bytes. A generated one has fewer than a thousand.
 SIZES = {
@@ -60,43 +55,23 @@ def command(
     be run here.
     """
     written, schedule = read(file)
-    if isinstance(schedule, Schedule) and schedule.job.kind is NodeKind.AGENT and not schedule.is_simulated:
-        size, result = _replay_job(
-            schedule, lambda job: RealCluster(job, shlex.split(launcher), endpoint, device or "")
-        )
-    elif launcher or endpoint or device:
+    if (launcher or endpoint or device) and not (
+        isinstance(schedule, Schedule) and schedule.job.kind is NodeKind.AGENT and not schedule.is_simulated
+    ):
         raise click.UsageError("--launcher, --endpoint and --device are only for a whole job of real agents")
-    elif isinstance(schedule, Schedule):
-        has_agents = schedule.job.kind is NodeKind.AGENT
-        size, result = _replay_job(schedule, SimulatedCluster) if has_agents else _replay_handlers(schedule)
-    else:
+    if not isinstance(schedule, Schedule):
         size, result = _replay_walk(schedule)
+    elif schedule.job.kind is not NodeKind.AGENT:
+        size, result = _replay_handlers(schedule)
+    elif layers := additions("cli", "replay"):
+        size, result = layers[0].replay_job(schedule, launcher, endpoint, device or "")
+    else:
+        raise UnusableError("cannot run the schedule", "it is that of a whole job", "install rallypoint with its agent")
     click.echo(f"{result['verdict']}: {size}, {result['seconds']:.1f} s")
     if result["failure"] is not None:
         click.echo(printable(result["failure"], "\n"))
     write_json(json_file, {"schedule": written, **result})
     return int(result["verdict"] != HOLDS)
-
-
-def _replay_job(schedule: Schedule, create_cluster: Callable[[JobSpec], Cluster]) -> tuple[str, dict[str, Any]]:
-    started = time.monotonic()
-    try:
-        run, violation = replay(schedule, create_cluster(schedule.job))
-    except (ClusterError, ValueError) as error:
-        raise UnusableError("cannot run the schedule", str(error), "correct it, or run `rallypoint doctor`") from error
-    click.echo(printable(run.cluster.timeline(), "\n"))
-    named = {step.node for step in run.schedule.steps if isinstance(step, Fault) and step.node}
-    for name in sorted(named - run.history.nodes.keys()):
-        click.echo(f"skipped the faults of {name!r}: no node of that name has started")
-    result = run.result()
-    found = {
-        "verdict": _verdict(result, schedule),
-        "failure": str(violation) if violation else None,
-        "seconds": time.monotonic() - started,
-    }
-    traps = sum(incident.fault.at_request > 0 for incident in run.history.incidents)
-    counts = {**run.counts, "events": len(run.history.incidents), "traps": traps}
-    return result.size, {**found, "counts": counts}
 
 
 def _replay_handlers(schedule: Schedule) -> tuple[str, dict[str, Any]]:
@@ -105,7 +80,7 @@ def _replay_handlers(schedule: Schedule) -> tuple[str, dict[str, Any]]:
     if violation:
         click.echo(printable(violation.timeline, "\n"))
     found = {
-        "verdict": _verdict(result, schedule),
+        "verdict": result.verdict_of_only(schedule.only),
         "failure": str(violation or result.failure) or None,
         "finding": violation and _finding(violation),
         "counts": dict(result.counts),
@@ -113,11 +88,6 @@ def _replay_handlers(schedule: Schedule) -> tuple[str, dict[str, Any]]:
         **{field: result.counts[name] for field, name in SIZES.items()},
     }
     return result.size, found
-
-
-def _verdict(result: Result, schedule: Schedule) -> str:
-    has_checked_nothing = schedule.only and set(schedule.only) <= set(result.tally.not_checked)
-    return NOT_CHECKED if result.verdict == HOLDS and has_checked_nothing else result.verdict
 
 
 def _finding(violation: Violation) -> dict[str, str]:

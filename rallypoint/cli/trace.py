@@ -15,19 +15,19 @@ from typing import Any
 import click
 
 from rallypoint.cli.shared.diagrams import describe_items
+from rallypoint.cli.shared.inspector import inspector_options
 from rallypoint.cli.shared.options import file_option, json_option, write_json, write_text
-from rallypoint.cli.shared.sight import inspector_options
 from rallypoint.cli.watch import watch_job
+from rallypoint.layers import additions
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.text import printable
-from rallypoint.model.verdicts import HOLDS, NOT_CHECKED
+from rallypoint.model.verdicts import HOLDS
 from rallypoint.spec.clauses import load_clauses
 from rallypoint.spec.sequence import svg
 from rallypoint.testing.traces import protocols
 from rallypoint.testing.traces.files import Source, read_runs
 from rallypoint.testing.traces.recorded import RecordedRun
 from rallypoint.testing.traces.validation import Judged, Rejection, judge_runs
-from rallypoint.tla.tools.agent.trace_job import read_jobs, validate_jobs
 
 DRAWN = 60  # The diagram shows this many events before the rejected one.
 RULES = ("recorded", "hardened", "upstream")
@@ -69,7 +69,7 @@ def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_fil
         write_json(json_file, watched)
         return int(watched["verdict"] != HOLDS)
     start = time.monotonic()
-    jobs = [job for folder in files if folder.is_dir() for job in read_jobs(folder)]
+    decisions = [layer.Decisions(files) for layer in additions("cli", "trace")]
     judged = judge_runs([run.judged_by(rules) for run in read_runs(files)])
     for one in judged:
         for line in _describe_run(one):
@@ -82,16 +82,8 @@ def command(files: tuple[Path, ...], rules: str, svg_file: Path | None, json_fil
     size = f"{_count(len(verdicts), 'run')}, {_count(events, 'event')}"
     click.echo(f"{size}: {counts}; {time.monotonic() - start:.1f} s{tool}")
     result: dict[str, Any] = {"runs": [_run_json(one) for one in judged], "tools": {"TLC": version}}
-    if jobs and any(one.untraced for one in judged):
-        problem = "some nodes have no trace"
-        click.echo(f"{NOT_CHECKED}: the agents' decisions against Job.tla, because {problem}")
-        result["jobs"] = {"verdict": NOT_CHECKED, "checked": {}, "problems": [problem]}
-    elif jobs and (validation := validate_jobs(jobs)).checked["start"]:
-        verdicts.append(validation.verdict)
-        click.echo(f"{validation.verdict}: the agents' decisions against Job.tla, {validation.size}")
-        for problem in validation.problems:
-            click.echo(printable(f"  {problem}"))
-        result["jobs"] = {"verdict": validation.verdict, "checked": validation.checked, "problems": validation.problems}
+    for each in decisions:
+        verdicts += each.judge(result, has_untraced_nodes=any(one.untraced for one in judged))
     if svg_file is not None:
         _draw(judged, svg_file)
     write_json(json_file, result)

@@ -13,9 +13,8 @@ from typing import Any
 import click
 
 from rallypoint.cli.protocols.etcd import EtcdRuns, document_text
+from rallypoint.cli.shared.inspector import RunInspector, find_local_endpoint, no_such_run, only_run_id
 from rallypoint.cli.shared.progress import activity
-from rallypoint.cli.shared.sight import RunInspector, find_local_endpoint
-from rallypoint.cli.status.command import no_such_run, only_run_id
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.impl.core.retry import retry_while_unavailable, sleep_within
 from rallypoint.impl.transport.etcd_http import Answer, Node, Refusal

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from rallypoint.defects import agents, backends, c10d, dynamic, handlers, lifetimes, replies, servers, stores
+from rallypoint.defects import backends, dynamic, handlers, lifetimes, replies, servers, stores
 from rallypoint.defects.record import AREAS, Defect
+from rallypoint.layers import additions
 
+_WITH_AGENTS = (*additions("defects", "etcd"), *additions("defects", "c10d"))
 _ROWS = [
     row
-    for module in (agents, backends, c10d, dynamic, handlers, lifetimes, replies, servers, stores)
+    for module in (*_WITH_AGENTS, backends, dynamic, handlers, lifetimes, replies, servers, stores)
     for row in vars(module).values()
     if isinstance(row, Defect)
 ]

@@ -4,18 +4,16 @@ The package has two state machines for hypothesis, which differ in what they run
 
     handlers/machine.py     ``RendezvousMachine``: bare handlers, on a real or a simulated store; ``ForeignMachine``
                             derives from it, and takes any ``RendezvousHandler``
-    machine.py              ``JobMachine``: whole jobs of agents
+    agent/machine.py        ``JobMachine``: whole jobs of agents
 
-The other modules serve these, and the commands ``live``, ``simulate``, ``compare`` and ``replay``::
+The other modules serve both, and the commands ``live`` and ``replay``::
 
-    where a job runs        cluster.py (the interface), real.py, real_host.py, simulation/
-    what happens to it      moves.py, generator.py, random_job.py, choices.py, run.py
-    faults of requests      gates/ (hold, lose and delay them, on the simulator and on a real etcd)
-    what must hold          invariants/, linearizability.py
-    many jobs               campaign.py, target.py, search.py, comparison.py, validation.py, coverage.py
-    results and replays     results.py, reporting.py, schedule.py, schedule_reader.py, old_schedules.py
+    where a job runs        cluster.py (the interface), simulation/
+    what happens to it      run.py, gates/ (hold, lose and delay requests, on the simulator and on a real etcd)
+    what must hold          invariants/, linearizability.py, validation.py
+    results and replays     results.py, coverage.py, schedule.py, schedule_reader.py, old_schedules.py
     any backend             backends.py (``BackendTests``), link.py
-    real processes          processes/ (start, isolate and end them), jobs/ (whole jobs of torchrun), proxies/
+    real processes          processes/ (start, isolate and end them), proxies/
     model against code      traces/ (validate recorded runs), model_walks/ (make live nodes follow a path)
 
 Some names are imported when they are first used, because ``BackendTests`` needs pytest and the commands do not.
@@ -41,8 +39,10 @@ from rallypoint.testing.cluster import (
 from rallypoint.testing.schedule import Finish, Settle, Start, Wait
 
 if TYPE_CHECKING:
+    from rallypoint.testing.agent.generator import Opening
+    from rallypoint.testing.agent.machine import JobMachine
+    from rallypoint.testing.agent.real import RealCluster
     from rallypoint.testing.backends import BackendTests
-    from rallypoint.testing.generator import Opening
     from rallypoint.testing.handlers.foreign.machine import ForeignMachine
     from rallypoint.testing.handlers.machine import RendezvousMachine
     from rallypoint.testing.handlers.machine_runner import run_machine
@@ -53,8 +53,6 @@ if TYPE_CHECKING:
         EtcdV2Machine,
         PyTorchEtcdMachine,
     )
-    from rallypoint.testing.machine import JobMachine
-    from rallypoint.testing.real import RealCluster
     from rallypoint.testing.results import Violation
 
 __all__ = [
@@ -88,9 +86,9 @@ __all__ = [
 
 _MODULES = {
     "BackendTests": "backends",
-    "JobMachine": "machine",
-    "Opening": "generator",
-    "RealCluster": "real",
+    "JobMachine": "agent.machine",
+    "Opening": "agent.generator",
+    "RealCluster": "agent.real",
     "Violation": "results",
     "CreateBackendMachine": "handlers.machines",
     "Etcd3Machine": "handlers.machines",

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    from rallypoint.testing.simulation.probes import Target
+
+class Target(NamedTuple):
+    """A phase with an event, or a line with the way that it branches."""
+
+    group: str
+    place: str
+    case: str
 
 
 @dataclass

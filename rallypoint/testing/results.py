@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
@@ -123,6 +124,11 @@ class Result:
     @property
     def verdict(self) -> str:
         return VIOLATED if self.violations else self.verdict_of("")
+
+    def verdict_of_only(self, only: Collection[str]) -> str:
+        """Return the verdict of a job that was asked for these invariants, or for all."""
+        has_checked_nothing = only and set(only) <= set(self.tally.not_checked)
+        return NOT_CHECKED if self.verdict == HOLDS and has_checked_nothing else self.verdict
 
     @property
     def size(self) -> str:

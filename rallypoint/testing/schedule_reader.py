@@ -7,7 +7,7 @@ from difflib import get_close_matches
 from typing import Any, get_args
 
 from rallypoint.impl.core.options import BACKENDS, parse_options
-from rallypoint.model.agent.job.rules import Rules
+from rallypoint.layers import additions
 from rallypoint.parsing import check_choice
 from rallypoint.testing.cluster import Fault, FaultKind, HostKind, JobSpec, KillPoint, NodeKind
 from rallypoint.testing.gates.faults import AGAIN, FAULTS, Symptom, split_faults
@@ -92,7 +92,9 @@ def _validate_options(schedule: Schedule) -> None:
             confs[f"steps[{index}].start.spec.conf"] = {**job.conf, **step.spec.options}
     for path, conf in confs.items():
         try:
-            Rules(job.min_nodes, job.max_nodes, parse_options(conf, _BACKENDS_IN_OPTION_TABLE[job.backend]).node_unit)
+            options = parse_options(conf, _BACKENDS_IN_OPTION_TABLE[job.backend])
+            for layer in additions("testing", "options"):
+                layer.check_options(job, options)
         except ValueError as error:
             raise ValueError(f"{path}: {error}") from None
 

@@ -16,9 +16,10 @@ from rallypoint.model.agent.job.identity import Launch
 from rallypoint.model.agent.job.launch_time import LAUNCH_TIME_MINUTES, remove_launch_time
 from rallypoint.model.agent.job.machine import events, life, recording
 from rallypoint.model.agent.job.machine.values import Link
-from rallypoint.model.agent.job.record import Label, Member
+from rallypoint.model.agent.job.record import Member
 from rallypoint.model.agent.job.roster import Roster
 from rallypoint.model.core import codec
+from rallypoint.model.core.labels import Label
 from rallypoint.model.errors import BrokenDocumentError
 
 NOW = datetime(2031, 3, 30, 23, 59, 41, 123456, timezone(timedelta(hours=8)))

@@ -6,7 +6,7 @@ import os
 import signal
 from pathlib import Path
 
-from rallypoint.testing.jobs import worker
+from rallypoint.testing.agent.jobs import worker
 
 
 def main() -> None:

@@ -15,11 +15,11 @@ from rallypoint.npu import worker
 from rallypoint.npu.pool import RELEASE, TIMEOUT, lease_devices
 from rallypoint.npu.worker import DeviceError, Phase
 from rallypoint.testing import ClusterError, EtcdMachine, RealCluster, run_machine
+from rallypoint.testing.agent.jobs.idle import run_job
+from rallypoint.testing.agent.run import replay
 from rallypoint.testing.handlers.machine import ROUND
 from rallypoint.testing.handlers.machines import MACHINES
 from rallypoint.testing.handlers.session import open_session
-from rallypoint.testing.jobs.idle import run_job
-from rallypoint.testing.run import replay
 
 pytestmark = pytest.mark.ci
 START = "RALLYPOINT_EMULATED_START"

@@ -14,7 +14,7 @@ from warm_starts import WarmJob
 from rallypoint.model.agent.workers import devices
 from rallypoint.npu.cann import WATCHDOG_VARIABLES
 from rallypoint.npu.pool import LOCKS, RELEASE, VISIBLE
-from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.child import wait_until
 
 pytestmark = pytest.mark.usefixtures("emulation")

@@ -13,7 +13,7 @@ from surviving_jobs import SurvivingJob
 
 from rallypoint.cli.main import main
 from rallypoint.npu.pool import LOCKS, VISIBLE
-from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
 
 pytestmark = pytest.mark.ci
 SCRIPT = """

@@ -12,9 +12,9 @@ from rallypoint.cli.main import main
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.npu.cann import Cann
 from rallypoint.npu.pool import lease_devices
-from rallypoint.testing.jobs.idle import WORKER, run_job
-from rallypoint.testing.real import RealCluster
-from rallypoint.testing.run import replay
+from rallypoint.testing.agent.jobs.idle import WORKER, run_job
+from rallypoint.testing.agent.real import RealCluster
+from rallypoint.testing.agent.run import replay
 
 HERE = Path(__file__).parent
 

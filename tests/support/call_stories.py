@@ -20,7 +20,7 @@ from hypothesis.internal.conjecture import engine
 from hypothesis.stateful import RuleStrategy, run_state_machine_as_test
 
 from rallypoint.testing.gates.faults import SYMPTOMS, Fate, RequestKind
-from rallypoint.testing.reporting import silence_logs
+from rallypoint.testing.processes.logs import silence_logs
 
 SETTINGS = settings(
     stateful_step_count=30,

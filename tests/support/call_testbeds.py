@@ -21,11 +21,10 @@ from rallypoint.testing.gates.simulated import PORTS, GatedEtcd, SimulatedGate
 from rallypoint.testing.handlers.margins import ATTEMPT_S
 from rallypoint.testing.handlers.servers import OwnEtcd, OwnEtcd3
 from rallypoint.testing.proxies.proxy import MEMBER_LISTS
-from rallypoint.testing.simulation.cluster import STORE_ADDRESS
 from rallypoint.testing.simulation.etcd import OldKeys, is_local_read
 from rallypoint.testing.simulation.handler_program import HandlerProgram
 from rallypoint.testing.simulation.kernel import Task, World, current_task
-from rallypoint.testing.simulation.network import Network, NetworkProcess
+from rallypoint.testing.simulation.network import STORE_ADDRESS, Network, NetworkProcess
 from rallypoint.testing.simulation.sizes import give_sizes
 
 MAX_WRITES_BEHIND = 10

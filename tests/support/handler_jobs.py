@@ -4,7 +4,7 @@ import json
 from dataclasses import replace
 
 from rallypoint.testing.handlers.session import SimulatedSession, play_on_new_store
-from rallypoint.testing.reporting import silence_logs
+from rallypoint.testing.processes.logs import silence_logs
 from rallypoint.testing.results import defect_of
 from rallypoint.testing.schedule import Wait
 from rallypoint.testing.schedule_reader import load_schedule

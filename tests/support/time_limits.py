@@ -13,7 +13,7 @@ from rallypoint.testing.handlers.machines import MACHINES
 from rallypoint.testing.handlers.margins import JUST_BEFORE_S, LATE_EXPIRY_S, RETRY_S
 from rallypoint.testing.handlers.registry import PROTOCOLS
 from rallypoint.testing.handlers.session import SimulatedSession
-from rallypoint.testing.reporting import silence_logs
+from rallypoint.testing.processes.logs import silence_logs
 from rallypoint.testing.schedule import Method
 
 ETCD, ETCD3, DYNAMIC = OURS = "rallypoint-etcd", "rallypoint-etcd3", "rallypoint-etcd-v2"

@@ -4,7 +4,7 @@ import os
 
 from scripts import ScriptJob
 
-from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
 
 SCRIPT = """
     if ROUND > 1:

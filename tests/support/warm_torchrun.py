@@ -16,7 +16,7 @@ from pathlib import Path
 
 from torch.distributed import run
 
-from rallypoint.testing.jobs.torchrun_job import undo_capturing
+from rallypoint.testing.agent.jobs.torchrun_job import undo_capturing
 from rallypoint.testing.processes.child import FORK
 
 COMMAND = f"""#!{sys.executable} -S

@@ -4,7 +4,7 @@ import pytest
 import torch.distributed.run  # noqa: F401  (once, for all forks)
 from worker_events import find_violations
 
-from rallypoint.testing.jobs.torchrun_job import TorchrunJob
+from rallypoint.testing.agent.jobs.torchrun_job import TorchrunJob
 from rallypoint.testing.processes.child import wait_until
 
 PATIENCE_S = 90

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import combinations
 from typing import NamedTuple
 
-from rallypoint.testing.jobs.torchrun_job import WorkerEvent
+from rallypoint.testing.agent.jobs.torchrun_job import WorkerEvent
 
 RESTARTS = "TORCHELASTIC_RESTART_COUNT"
 AGREED = ("WORLD_SIZE", "GROUP_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", RESTARTS)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
+from rallypoint.spec.protocols import MODELLED
 from rallypoint.tla import SPEC_DIR, find_file
 from rallypoint.tla.tools.prover.actions import Walk, assigned_variable
 from rallypoint.tla.tools.prover.examples import find_counterexample
@@ -24,7 +25,7 @@ from rallypoint.tla.tools.prover.syntax import Expression, Kind, Module
 from rallypoint.tla.tools.prover.terms import Term
 from rallypoint.tla.tools.prover.vacuity import SIZES, find_unsatisfied
 
-PROOFS = {"meeting": "Meeting", "etcd": "Rendezvous", "etcd3": "Rendezvous3", "dynamic": "Dynamic", "job": "Job"}
+PROOFS = {"meeting": "Meeting", **{it.name: it.module for it in MODELLED if it.has_proof}}
 """The module that each proof is about."""
 QUICK_ATTEMPTS = 3
 """After so many attempts at a proof, a counterexample is searched for before z3 gets more resources."""

@@ -17,7 +17,7 @@ from rich.table import Table
 
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
-from rallypoint.testing.reporting import silence_logs
+from rallypoint.testing.processes.logs import silence_logs
 from rallypoint.testing.traces.files import Run
 from rallypoint.testing.traces.validation import Judged, Judgement, judge_runs
 from tools.mutants.faults import inject_fault

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from rallypoint.spec.definitions import Definition
-from rallypoint.spec.protocols import Protocol
+from rallypoint.spec.parts import Protocol
 from tools.review.cautions import list_some
 from tools.review.changes import Change
 from tools.review.document import Block, Listing, SideBySide

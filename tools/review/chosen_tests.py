@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from rallypoint.spec.protocols import Protocol
+from rallypoint.spec.parts import Protocol
 from rallypoint.spec.sources import ROOT
 from rallypoint.testing.cluster import NodeKind
 from tools.review.changes import REVIEWED_FOLDERS, Change, module_name

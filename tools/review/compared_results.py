@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from rallypoint.spec.protocols import Protocol
+from rallypoint.spec.parts import Protocol
 from rallypoint.spec.sources import ROOT
 
 COMPARED = ("initial", "moves", "environment", "leased", "remember", "results_of")

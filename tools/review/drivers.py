@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rallypoint.spec.protocols import MODELLED, Protocol
+from rallypoint.spec.parts import Protocol
+from rallypoint.spec.protocols import MODELLED
 from tools.review.changes import Change
 from tools.review.impact import Impact
 

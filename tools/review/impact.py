@@ -11,7 +11,8 @@ from pathlib import Path
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import Clause, definitions_in
 from rallypoint.spec.definitions import REST, Definition
-from rallypoint.spec.protocols import MODELLED, STORE, Protocol, of_module
+from rallypoint.spec.parts import Protocol
+from rallypoint.spec.protocols import MODELLED, STORE, of_module
 from rallypoint.spec.sources import ROOT, protocol_files
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools.graph import RESULTS

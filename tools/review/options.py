@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from rallypoint.cli.check.rows import Row
 from rallypoint.impl.core.options import OPTION_TABLE
 from rallypoint.model.verdicts import NOT_CHECKED
-from rallypoint.spec.protocols import MODELLED, Protocol
+from rallypoint.spec.parts import Protocol
+from rallypoint.spec.protocols import MODELLED
 from tools.review.beyond import NewConstant
 from tools.review.changes import Change
 from tools.review.chosen_tests import machines_of

@@ -25,7 +25,8 @@ from typing import NamedTuple
 from rallypoint.spec import clauses
 from rallypoint.spec.clauses import definitions_in
 from rallypoint.spec.definitions import REST, Definition
-from rallypoint.spec.protocols import MODELLED, Protocol
+from rallypoint.spec.parts import Protocol
+from rallypoint.spec.protocols import MODELLED
 from rallypoint.spec.sources import ROOT, protocol_files, tla_modules
 from tools.review.calls import called_names, calls, is_function, resolve
 

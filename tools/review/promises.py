@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from rallypoint.cli.check.rows import Row
 from rallypoint.cli.shared import spaces
 from rallypoint.model.verdicts import HOLDS, VIOLATED
-from rallypoint.spec.protocols import Protocol
+from rallypoint.spec.parts import Protocol
 from rallypoint.tla.tools import tlc, values
 from rallypoint.tla.tools.manifest import TIMEOUT_S, Config
 from rallypoint.tla.tools.modules import read_source

@@ -11,7 +11,7 @@ from rallypoint.cli.check.rows import Row
 from rallypoint.cli.shared.sampling import Sample
 from rallypoint.cli.shared.spaces import Found
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, NOT_CHECKED, VIOLATED
-from rallypoint.spec.protocols import Protocol
+from rallypoint.spec.parts import Protocol
 from rallypoint.tla.tools.manifest import Config
 from tools.review.execution import Execution
 from tools.review.memory import Memory

@@ -76,7 +76,7 @@ from tools.review.plan import Plan, make_plan
 from tools.review.quick_tests import AS_IN_CI, QUICK, Batch, measure_subprocesses, testing
 from tools.review.results import Results
 
-READ_BY_THE_REVIEW = ("*.py", "*.tla", "*.md", "manifest*.toml", "spec/clauses.toml")
+READ_BY_THE_REVIEW = ("*.py", "*.tla", "*.md", "manifest*.toml", "clauses.toml")
 COVERAGE = "coverage"
 """The kind of the rows that name changed code which no check has executed."""
 

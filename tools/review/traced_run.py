@@ -19,9 +19,9 @@ from rallypoint.impl.agent import torchrun
 from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.model.verdicts import HOLDS
-from rallypoint.spec.protocols import JOB
+from rallypoint.spec.agent.protocols import JOB
 from rallypoint.spec.sources import ROOT
-from rallypoint.testing.campaign import Batch, play_batch
+from rallypoint.testing.agent.campaign import Batch, play_batch
 from rallypoint.testing.traces.files import read_runs
 from rallypoint.testing.traces.validation import judge_runs
 from rallypoint.tla.tools.agent.trace_job import validate_jobs

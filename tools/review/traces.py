@@ -12,7 +12,9 @@ from pathlib import Path
 
 from rallypoint.cli.check.rows import Row
 from rallypoint.model.verdicts import HARNESS_FAILED, HOLDS, VIOLATED
-from rallypoint.spec.protocols import JOB, PROTOCOLS, Protocol
+from rallypoint.spec.agent.protocols import JOB
+from rallypoint.spec.parts import Protocol
+from rallypoint.spec.protocols import PROTOCOLS
 from rallypoint.spec.sources import ROOT, tla_modules
 from tools.review.changes import Change, module_files
 from tools.review.drivers import live_protocols

@@ -10,8 +10,9 @@ from typing import NamedTuple
 from rallypoint.model.agent.job import FAILED
 from rallypoint.model.agent.job.evidence import HUNG, Evidence
 from rallypoint.model.agent.job.marks import suggests_death
-from rallypoint.model.agent.job.record import FINISHED, LEFT, WORKER_FAILURE, Label, Member, Record, RollCall, roll_call
+from rallypoint.model.agent.job.record import FINISHED, LEFT, WORKER_FAILURE, Member, Record, RollCall, roll_call
 from rallypoint.model.agent.job.roster import MAX_FAILED_HOSTS, HostFailure, Roster
+from rallypoint.model.core.labels import Label
 from rallypoint.model.core.node_ids import process_of
 
 

@@ -9,16 +9,10 @@ from typing import NamedTuple
 
 from rallypoint.model.agent.job.holders import NOTHING, Holding
 from rallypoint.model.agent.job.limits import DEFAULT_LIMITS
-from rallypoint.model.agent.job.record import (
-    ENDED,
-    RUNNING,
-    STOPPED_BY_OPERATOR,
-    Label,
-    Order,
-    Record,
-)
+from rallypoint.model.agent.job.record import ENDED, RUNNING, STOPPED_BY_OPERATOR, Order, Record
 from rallypoint.model.agent.job.roster import Roster
 from rallypoint.model.agent.job.rules import Rules
+from rallypoint.model.core.labels import Label
 from rallypoint.model.core.node_ids import natural_key, process_of
 from rallypoint.model.text import list_names
 

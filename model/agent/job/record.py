@@ -18,6 +18,7 @@ from typing import NamedTuple
 from rallypoint.model.agent.job import FAILED, SUCCEEDED
 from rallypoint.model.agent.job.evidence import Evidence, Failure
 from rallypoint.model.core.codec import decode, encode
+from rallypoint.model.core.labels import Label
 
 NOT_STARTED = "not started"
 RUNNING = "running"
@@ -125,23 +126,6 @@ def encode_record(record: Record, replaced: bytes) -> bytes:
     """Return the text that is to replace another. A round without the heading keeps none, as its members may live."""
     has_heading = replaced.startswith(HEADING) or decode_record(replaced).round_id != record.round_id
     return HEADING + encode(record) if has_heading else encode(record)
-
-
-class Label(NamedTuple):
-    """Where a node runs. It is stored as "HOST" or "HOST[PID]"."""
-
-    hostname: str
-    pid: str = ""
-    """It is set only if the node shares its host with another node."""
-
-    @classmethod
-    def decode(cls, stored: str) -> Label:
-        """Parse "HOST" or "HOST[PID]". An IPv6 address has brackets, too."""
-        hostname, _, pid = stored.removesuffix("]").rpartition("[")
-        return cls(hostname, pid) if hostname and pid.isdecimal() else cls(stored)
-
-    def encode(self) -> str:
-        return f"{self.hostname}[{self.pid}]" if self.pid else self.hostname
 
 
 class Member(NamedTuple):

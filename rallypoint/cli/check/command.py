@@ -15,11 +15,12 @@ from rich.console import Console
 from rich.text import Text
 
 from rallypoint.cli.check.devices import Devices, describe_duration, find_devices, time_first_group
-from rallypoint.cli.check.parts import PARTS, Options, Part, Task
+from rallypoint.cli.check.parts import PARTS
 from rallypoint.cli.check.proof_cache import REUSED
 from rallypoint.cli.check.report import page
 from rallypoint.cli.check.rows import KINDS, Checked, Row, join, run_part
 from rallypoint.cli.check.summary import headline, summary_table, verdict_line
+from rallypoint.cli.check.tasks import Options, Part, Task
 from rallypoint.cli.shared.console import coloured, table, wide_console
 from rallypoint.cli.shared.options import file_option, json_option, number_option, write_json, write_text
 from rallypoint.cli.shared.progress import activity

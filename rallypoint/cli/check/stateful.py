@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from rallypoint.cli.check.devices import Devices
-from rallypoint.cli.check.live import subject_of_backend
 from rallypoint.cli.check.rows import Checked, Seen, checking
+from rallypoint.cli.check.tasks import subject_of_backend
 from rallypoint.spec.protocols import REGISTER
 from rallypoint.testing.cluster import ClusterError, NodeKind
 from rallypoint.testing.handlers.machine import RendezvousMachine

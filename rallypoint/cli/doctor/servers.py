@@ -15,8 +15,8 @@ from http import HTTPStatus
 
 from rallypoint.cli.doctor.conditions import Finding, Probe, Verdict, run
 from rallypoint.cli.doctor.probes import ENVIRONMENT
+from rallypoint.cli.shared.inspector import RunInspector
 from rallypoint.cli.shared.runs import ETCD, TCPSTORE
-from rallypoint.cli.shared.sight import RunInspector
 from rallypoint.impl.core.addresses import resolve
 from rallypoint.impl.transport.connections import ConnectionPool, NotConnectedError, Stream
 from rallypoint.impl.transport.etcd3_http import FULL, NAMELESS, NO_V3, OWN_CERTIFICATE, Etcd3Http, as_base64

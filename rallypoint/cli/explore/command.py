@@ -18,7 +18,8 @@ from rallypoint.cli.shared.steps import run_table
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.verdicts import HOLDS
 from rallypoint.spec.declarations import require_agreement
-from rallypoint.spec.protocols import Protocol, of_module
+from rallypoint.spec.parts import Protocol
+from rallypoint.spec.protocols import of_module
 from rallypoint.spec.sequence import svg
 from rallypoint.spec.sources import search_checksum
 from rallypoint.tla.tools.manifest import Config, changed, load_manifest, select

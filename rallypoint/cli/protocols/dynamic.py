@@ -12,8 +12,8 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
+from rallypoint.cli.shared.report import WAITING, Member, Report, clock, span
 from rallypoint.cli.shared.runs import CAN_GO, KEPT, PATIENCE, REMOVED, TCPSTORE, Found, OnEtcd, Runs
-from rallypoint.cli.status.report import WAITING, Member, Report, clock, span
 from rallypoint.impl.core.retry import OutOfTimeError
 from rallypoint.impl.dynamic.trace import Told, view_of
 from rallypoint.impl.etcd_options import OPTIONS

@@ -8,8 +8,8 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from rallypoint.cli.shared.report import Report, member
 from rallypoint.cli.shared.runs import CAN_GO, KEPT, PATIENCE, REMOVED, Found, OnEtcd, Runs
-from rallypoint.cli.status.report import Report, member
 from rallypoint.impl.core.identity import RoundMembers, decode_members, join_time_of, new_identity
 from rallypoint.impl.store.v2 import KeyValue
 from rallypoint.impl.transport.etcd_address import Access

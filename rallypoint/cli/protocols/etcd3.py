@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rallypoint.cli.shared.report import WAITING, Member, Report, member
 from rallypoint.cli.shared.runs import PATIENCE, OnEtcd, Runs
-from rallypoint.cli.status.report import WAITING, Member, Report, member
 from rallypoint.impl.core.identity import RoundMembers, decode_members
 from rallypoint.impl.etcd3.client import lease_id, node_of
 from rallypoint.impl.store.v3 import KeyValue3

@@ -2,23 +2,12 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from types import ModuleType
 
-from rallypoint.cli.protocols import (
-    ClientText,
-    ModelText,
-    calls,
-    dynamic,
-    etcd,
-    etcd3,
-    handover,
-    job,
-    lifetime,
-    register,
-    store,
-)
+from rallypoint.cli.protocols import ClientText, ModelText, calls, dynamic, etcd, etcd3, register, store
 from rallypoint.cli.protocols import Protocol as RunText
-from rallypoint.spec.protocols import Protocol
+from rallypoint.spec.parts import Protocol
 
 
 class _WithoutRequests:
@@ -43,14 +32,13 @@ _MODEL_TEXTS: dict[str, ModelText] = {
     **_RUN_TEXTS,
     **_CLIENT_TEXTS,
     "calls": _WithoutRequests(calls),
-    "job": _WithoutRequests(job),
-    "lifetime": _WithoutRequests(lifetime),
-    "handover": _WithoutRequests(handover),
 }
 
 
 def model_text(protocol: Protocol) -> ModelText:
     """Return what describes the requests and states of a model."""
+    if protocol.layer:
+        return _WithoutRequests(import_module(f"rallypoint.cli.{protocol.layer}.protocols.{protocol.name}"))
     return _MODEL_TEXTS[protocol.name]
 
 

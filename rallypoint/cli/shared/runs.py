@@ -5,21 +5,13 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from contextlib import suppress
-from dataclasses import replace
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-from rallypoint.cli.status.report import Report
-from rallypoint.impl.core.retry import OutOfTimeError
+from rallypoint.cli.shared.report import Report
 from rallypoint.impl.store.keyspace import KeySpace
-from rallypoint.impl.store.running import UnreadableError
 from rallypoint.impl.transport.etcd_endpoints import Endpoints
 from rallypoint.impl.transport.etcd_keys import key_segment
-from rallypoint.model.agent.job.record import decode_record
-from rallypoint.model.agent.job.roster import Roster
-from rallypoint.model.core.codec import decode
-from rallypoint.model.errors import UnusableError
 
 PATIENCE = 3.0  # The timeout of one request, in seconds.
 KEPT, CAN_GO, REMOVED = "kept", "can go", "removed"
@@ -92,15 +84,6 @@ class Runs(ABC):
     @abstractmethod
     def replace_job_record(self, run_id: str, before: bytes, after: bytes) -> bool:
         """Write the job's record if it is still ``before``, and notify the nodes. Return whether it is ``after``."""
-
-    def with_job(self, run_id: str, report: Report) -> Report:
-        """Add the job's record and roster to the report, if the run has valid ones that this user may read."""
-        with suppress(ValueError, UnusableError, UnreadableError, OutOfTimeError):
-            if text := self.read_job_key(run_id, "record"):
-                record = decode_record(text)
-                roster = decode(Roster, self.read_job_key(run_id, f"roster/{record.round_id}") or b"[]")
-                return replace(report, record=record, roster=roster)
-        return report
 
     def collect(self, *, remove: bool) -> list[Found]:
         """Say for each run whether its keys are still needed. With ``remove``, delete those that are not."""

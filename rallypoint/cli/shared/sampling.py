@@ -22,7 +22,8 @@ from rallypoint.model.relation import fair_steps
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.model.walks import paced_walk
 from rallypoint.spec.liveness import Liveness
-from rallypoint.spec.protocols import PROTOCOLS, REGISTER, STORE, Protocol
+from rallypoint.spec.parts import Protocol
+from rallypoint.spec.protocols import PROTOCOLS, REGISTER, STORE
 from rallypoint.tla.tools.manifest import Config, Counts, Expected, load_manifest
 
 SAMPLED = (*PROTOCOLS, REGISTER, STORE)

@@ -17,7 +17,8 @@ from rallypoint.model.explorer import Check, Explorer
 from rallypoint.model.relation import paid
 from rallypoint.model.walks import wander
 from rallypoint.spec import liveness
-from rallypoint.spec.protocols import Protocol, of_module
+from rallypoint.spec.parts import Protocol
+from rallypoint.spec.protocols import of_module
 from rallypoint.spec.sequence import Event
 from rallypoint.tla.tools import twin
 from rallypoint.tla.tools.faults import CALLS

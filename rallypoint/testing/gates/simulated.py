@@ -18,9 +18,8 @@ from rallypoint.testing.cluster import FaultKind
 from rallypoint.testing.gates.faults import HISTORY_EVENTS, RequestKind, Stall, Symptom
 from rallypoint.testing.gates.injector import Injector, InterceptedRequest
 from rallypoint.testing.proxies.proxy import MEMBER_LISTS, ProxyFault, parse_exchange
-from rallypoint.testing.simulation.cluster import STORE_ADDRESS
 from rallypoint.testing.simulation.etcd import CLUSTER_ID, OldKeys, SimulatedEtcd, is_local_read
-from rallypoint.testing.simulation.network import Control, Network, NetworkProcess, Socket
+from rallypoint.testing.simulation.network import STORE_ADDRESS, Control, Network, NetworkProcess, Socket
 
 PORTS = (2379, 2479, 2579)
 RESTART_S = 0.6

@@ -25,8 +25,8 @@ from rallypoint.testing.handlers.machine import RendezvousMachine
 from rallypoint.testing.handlers.machine_steps import count_steps
 from rallypoint.testing.handlers.session import SESSION_TIMEOUT_S, Session, SimulatedSession
 from rallypoint.testing.handlers.tried import MAX_NODES, find_rules_without_effect
+from rallypoint.testing.processes.logs import silence_logs
 from rallypoint.testing.processes.network import isolated
-from rallypoint.testing.reporting import silence_logs
 from rallypoint.testing.results import Result
 
 SHRINKING_S = {"simulated": 45, "real": 300}

@@ -1,10 +1,9 @@
-"""What a ``JobRun`` does differently for bare handlers: it decides whose request comes next."""
+"""Plays the schedule of bare handlers, and decides whose request comes next."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from functools import partial
+from collections.abc import Callable, Collection, Iterable, Iterator
 from random import Random
 
 from rallypoint.testing import schedule as steps
@@ -22,11 +21,9 @@ from rallypoint.testing.handlers.margins import ELECTION_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.races import Races
 from rallypoint.testing.handlers.traces import describe_rejection, read_at_one_moment
-from rallypoint.testing.invariants.history import History, Node
-from rallypoint.testing.invariants.promises.any_rendezvous import Invariant
 from rallypoint.testing.proxies.proxy import is_write
 from rallypoint.testing.results import Result
-from rallypoint.testing.run import JobRun
+from rallypoint.testing.run import Run
 from rallypoint.testing.schedule import Call, Method, Step, Until, Wait
 from rallypoint.testing.traces.replay import RejectedError, replay, replay_each_worker
 
@@ -41,16 +38,15 @@ COUNTED = (
 )
 
 
-class HandlerRun(JobRun):
+class HandlerRun(Run):
     cluster: HandlerCluster
     promises = PROMISES
 
     def __init__(
         self, cluster: HandlerCluster, *, only: Collection[str] = (), known_defects: Collection[str] = ()
     ) -> None:
-        super().__init__(cluster, policies=False, only=only)
         self.checker = PromiseChecker(cluster.history, only, known_defects, self.promises)
-        self.history.ledger = self.checker.ledger
+        super().__init__(cluster, self.checker.ledger, HANDLER_INVARIANTS, policies=False, only=only)
         self.outsiders: list[str] = []
         """The nodes that do not join when it is their turn."""
         replacement = NodeSpec(kind=cluster.job.kind)
@@ -62,12 +58,8 @@ class HandlerRun(JobRun):
         self._expired_nodes: set[HandlerNode] = set()
 
     @property
-    def invariants(self) -> Mapping[str, Invariant]:
-        def find_violations(name: str, _: History) -> Iterator[str]:
-            if self.checker.violation and self.checker.violation.invariant == name:
-                yield self.checker.violation.problem
-
-        return {name: partial(find_violations, name) for name in HANDLER_INVARIANTS}
+    def node_names(self) -> Collection[str]:
+        return self.cluster.nodes
 
     @property
     def counts(self) -> Counter[str]:
@@ -273,12 +265,15 @@ class HandlerRun(JobRun):
                 for part in (held, steps.Begin(rival, rival_call), steps.Conclude()):
                     self._control(part)
 
+    def _find_evidence(self, invariant: str) -> Iterator[str]:
+        if self.checker.violation and self.checker.violation.invariant == invariant:
+            yield self.checker.violation.problem
+
     def _observe(self) -> None:
         self._agents.observe()
 
     def _start(self, name: str, spec: NodeSpec) -> None:
-        if name not in self.history.nodes and len(self.cluster.living) < schedule_reader.MAX_NODES:
-            self.history.nodes[name] = Node(spec, self.cluster.now, name)
+        if name not in self.node_names and len(self.cluster.living) < schedule_reader.MAX_NODES:
             self.cluster.start_node(name, spec)
 
     def _inject(self, fault: Fault) -> None:

@@ -21,10 +21,9 @@ from rallypoint.testing.handlers.node import HandlerNode, NodeHost
 from rallypoint.testing.handlers.process import HandlerProcess, observe_handlers
 from rallypoint.testing.handlers.protocol import HandlerProtocol
 from rallypoint.testing.handlers.subclasses import Subclass, find_bugs, plant_bug
-from rallypoint.testing.simulation.cluster import STORE_ADDRESS
 from rallypoint.testing.simulation.handler_program import HandlerProgram
 from rallypoint.testing.simulation.kernel import Task, World, current_process
-from rallypoint.testing.simulation.network import Network, NetworkProcess
+from rallypoint.testing.simulation.network import STORE_ADDRESS, Network, NetworkProcess
 from rallypoint.testing.simulation.requests import MemoryTrace
 from rallypoint.testing.simulation.sizes import give_sizes
 

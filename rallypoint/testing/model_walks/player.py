@@ -19,7 +19,7 @@ from typing import Any
 
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousStateError, RendezvousTimeoutError
 
-from rallypoint.model.agent.job import FAILED, SUCCEEDED
+from rallypoint.model.core.run import FAILED, SUCCEEDED
 from rallypoint.model.etcd import store as etcd
 from rallypoint.model.etcd import system
 from rallypoint.model.etcd import worker as machine

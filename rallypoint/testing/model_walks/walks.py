@@ -22,7 +22,7 @@ from rallypoint.testing.model_walks import paths
 from rallypoint.testing.model_walks.paths import UNPLAYABLE, ModelPath
 from rallypoint.testing.model_walks.player import Player
 from rallypoint.testing.model_walks.stepped_node import TTLS, DifferenceError, controlled_clocks
-from rallypoint.testing.reporting import silence_logs
+from rallypoint.testing.processes.logs import silence_logs
 from rallypoint.tla.tools.manifest import load_manifest
 from rallypoint.tla.tools.twin_etcd import MODULES, model_config
 

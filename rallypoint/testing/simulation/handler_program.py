@@ -11,15 +11,15 @@ from typing import Any
 import etcd
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
 
-from rallypoint.testing.simulation import python_etcd, pytorch, stdlib
-from rallypoint.testing.simulation.loader import Program
+from rallypoint.testing.simulation import python_etcd, stdlib
+from rallypoint.testing.simulation.loader import SimulatedCode
 
 _RENDEZVOUS = "torch.distributed.elastic.rendezvous"
 _PYTORCH_MODULES = ("utils", "dynamic_rendezvous", "etcd_store", "etcd_rendezvous", "etcd_rendezvous_backend")
 _PYTHON_ETCD = SimpleNamespace(**{**vars(etcd), "Client": python_etcd.Client})
 
 
-class HandlerProgram(Program):
+class HandlerProgram(SimulatedCode):
     """The simulation's copy of the product for bare handlers.
 
     ``model/`` is not copied, so that a test can compare the nodes' requests with the model's own classes.
@@ -30,7 +30,7 @@ class HandlerProgram(Program):
     def __init__(self, users_modules: Sequence[str] = ()) -> None:
         self._users_modules = [name for name in users_modules if not _is_simulated(name)]
         added = [*(f"{_RENDEZVOUS}.{name}" for name in _PYTORCH_MODULES), *self._users_modules]
-        self.copied_modules = (*pytorch.COPIED_MODULES, *added)
+        self.copied_modules = added
         super().__init__()
         for name in added:
             self.module(name)
@@ -49,10 +49,9 @@ class HandlerProgram(Program):
                 return builtins.__import__(name, fromlist=fromlist or ())
         return super()._import(name, importer, _, fromlist, level)
 
-    def _load_copy(self, name: str) -> None:
-        super()._load_copy(name)
+    def _adapt(self, name: str, namespace: dict[str, Any]) -> None:
         if name == f"{_RENDEZVOUS}.dynamic_rendezvous":  # A pickle names these two by their real module.
-            vars(self._modules[name]).update(_NodeDesc=_NodeDesc, _RendezvousState=_RendezvousState)
+            namespace.update(_NodeDesc=_NodeDesc, _RendezvousState=_RendezvousState)
 
 
 def _is_simulated(name: str) -> bool:

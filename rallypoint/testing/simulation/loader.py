@@ -1,7 +1,6 @@
 """Imports a second copy of the product, whose ``import`` statements yield the simulation's modules.
 
 The source is not changed, and nothing outside the copy is patched. So real and simulated agents can run in one process.
-PyTorch's launcher and agent are copied in the same way, because our agent is a subclass of theirs.
 """
 
 from __future__ import annotations
@@ -17,31 +16,16 @@ import sys
 import weakref
 from collections.abc import Mapping, Sequence
 from enum import Enum
-from functools import cache
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
-from types import CodeType, ModuleType, SimpleNamespace
+from types import CodeType, ModuleType
 from typing import Any, NamedTuple
 
-from rallypoint.testing.simulation import history_files, pytorch, requests, stdlib, survivors, threads, workers
+from rallypoint.layers import LAYERS
+from rallypoint.testing.simulation import pytorch, stdlib, threads
 from rallypoint.testing.simulation.kernel import Process, Variable
 
 PACKAGE = Path(__file__).parents[2]
-STAND_INS: Mapping[str, Mapping[str, object]] = {
-    **workers.STAND_INS,
-    **survivors.STAND_INS,
-    **history_files.STAND_INS,
-    "rallypoint.impl.core.trace": {"open_trace": requests.open_trace},
-    "rallypoint.impl.agent.job.trace": {
-        "open_trace_file": workers.open_trace_file,
-        "is_tracing_on": workers.is_tracing_on,
-    },
-}
-"""What the product uses in place of its own classes. Behind these lies all contact with real processes and files."""
-GUARD_MODULE = "rallypoint.impl.agent.workers.guard"
-GUARD_INTERVAL_FACTOR = 4
-"""A guard and its keeper poll so many times less often, which saves work. No deadline and no death waits for a poll."""
-
 _copies = itertools.count()
 
 
@@ -53,19 +37,18 @@ class _Definition(NamedTuple):
     is_rebound: bool
 
 
-@cache
-def _compile_last_statement(source: str, file: str) -> CodeType:
-    return compile(ast.Module(ast.parse(source).body[-1:], []), file, "exec")
-
-
-class Program:
+class SimulatedCode:
     """The ``impl/`` and ``model/`` in ``folder``, ready to run in simulated processes.
 
-    ``sources`` replaces the text of single files, such as "impl/agent/job/driver.py", to plant a bug.
+    ``sources`` replaces the text of single files, such as "impl/core/driver.py", to plant a bug.
     """
 
-    copied_modules: Sequence[str] = pytorch.COPIED_MODULES
+    layers: Sequence[str] = ()
+    """The layers that are loaded beside the reference."""
+    copied_modules: Sequence[str] = ()
     """The modules of other packages that are copied as the product's are."""
+    stdlib_replacements: Mapping[str, Mapping[str, object]] = stdlib.REPLACEMENTS
+    torch_replacements: Mapping[str, object] = pytorch.REPLACEMENTS
 
     def __init__(self, folder: Path = PACKAGE, sources: Mapping[str, str] | None = None) -> None:
         self._folder = folder
@@ -79,7 +62,7 @@ class Program:
         # A module that is first imported during a run would make that run differ from its repetition.
         for file in sorted((folder / "impl").rglob("*.py")):
             parts = file.relative_to(folder).with_suffix("").parts
-            if not any(part.endswith("server") for part in parts):
+            if not any(part.endswith("server") or (part in LAYERS and part not in self.layers) for part in parts):
                 self.module(".".join(("rallypoint", *parts)).removesuffix(".__init__"))
         self._find_imported_variables()
 
@@ -90,11 +73,13 @@ class Program:
             if top == "rallypoint" or name in self.copied_modules:
                 self._load_copy(name)
             elif top == "torch":
-                self._modules[name] = pytorch.TorchModule(name, self.module, self.copied_modules)
+                self._modules[name] = pytorch.TorchModule(
+                    name, self.module, self.copied_modules, self.torch_replacements
+                )
             elif top in stdlib.PURE_MODULES:
                 self._modules[name] = importlib.import_module(name)
             else:
-                self._modules[name] = stdlib.SimulatedModule(name)
+                self._modules[name] = stdlib.SimulatedModule(name, self.stdlib_replacements.get(name, {}))
         return self._modules[name]
 
     def prepare(self, process: Process) -> None:
@@ -105,13 +90,6 @@ class Program:
             process.variables += own
             if variable.is_rebound:
                 process.rebound_variables += own
-
-    def run_script(self, arguments: Sequence[str]) -> None:
-        """Run a file of the product as ``python FILE ARGUMENTS`` would. Its last statement tests ``__name__``."""
-        file = Path(arguments[0]).relative_to(self._folder).as_posix()
-        module, source = self.loaded_files[file]
-        names = {**vars(module), "__name__": "__main__", "sys": SimpleNamespace(argv=arguments)}
-        exec(_compile_last_statement(source, arguments[0]), names)
 
     def _import(
         self, name: str, importer: Any = None, _: object = None, fromlist: Sequence[str] | None = (), level: int = 0
@@ -154,14 +132,15 @@ class Program:
             __reads_clock__=re.search(r"\.(now|utcnow|today)\b", source) is not None,
         )
         exec(code, vars(module))
-        vars(module).update(STAND_INS.get(name, {}))
-        if name == GUARD_MODULE and hasattr(module, "CHECK_INTERVAL_S"):
-            vars(module)["CHECK_INTERVAL_S"] *= GUARD_INTERVAL_FACTOR
+        self._adapt(name, vars(module))
         if is_ours:
             setattr(package, last, module)
             self.loaded_files[file.relative_to(self._folder).as_posix()] = module, source
         if name.startswith("rallypoint.impl."):
             self._find_variables(source, vars(module))
+
+    def _adapt(self, name: str, namespace: dict[str, Any]) -> None:
+        """Replace what cannot run on the simulator in a module that has just been copied."""
 
     def _find_variables(self, source: str, namespace: dict[str, Any]) -> None:
         rebound = re.findall(r"\w+", " ".join(re.findall(r"(?m)^\s+global ([\w, ]+)$", source)))

@@ -19,6 +19,7 @@ from typing import Any
 from rallypoint.testing.simulation.kernel import PROCESSOR, Process, WaitQueue, World, current_process, current_task
 from rallypoint.testing.simulation.polling import Descriptor
 
+STORE_ADDRESS = "10.0.0.1"
 LOOPBACK = "127.0.0.1"
 LATENCY_S = 0.0005
 FIRST_FREE_PORT = 40000

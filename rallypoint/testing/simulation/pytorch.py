@@ -1,10 +1,10 @@
-"""PyTorch as simulated code sees it. Its launcher and agent run, but no C++ code and no real processes."""
+"""PyTorch as simulated code sees it. Its Python code runs, but no C++ code and no real processes."""
 
 from __future__ import annotations
 
 import importlib
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from types import ModuleType
@@ -12,19 +12,9 @@ from typing import Any
 
 from torch.distributed import DistNetworkError
 
-from rallypoint.testing.jobs.joins import record_joins
-from rallypoint.testing.simulation import workers
 from rallypoint.testing.simulation.kernel import PROCESSOR
 from rallypoint.testing.simulation.network import current_network_process
 from rallypoint.testing.simulation.tcpstore import TcpStoreServer
-from rallypoint.testing.simulation.training import Agent
-
-COPIED_MODULES = (
-    "torch.distributed.launcher.api",
-    "torch.distributed.elastic.agent.server.api",
-    "torch.distributed.elastic.agent.server.local_elastic_agent",
-    "torch.distributed.elastic.utils.store",
-)
 
 
 class Store:
@@ -87,7 +77,6 @@ REPLACEMENTS: dict[str, Any] = {
     "Store": Store,
     "PrefixStore": PrefixStore,
     "TCPStore": TCPStore,
-    "start_processes": workers.WorkerContext,
     "get_logger": lambda *_: _SILENT,
     "prof": lambda function: function,
     **dict.fromkeys(("record", "construct_and_record_rdzv_event", "put_metric", "initialize_metrics"), _do_nothing),
@@ -98,7 +87,10 @@ REPLACEMENTS: dict[str, Any] = {
 class TorchModule:
     """One of PyTorch's modules, with the replacements, and with copies in place of what the copied modules define."""
 
-    def __init__(self, name: str, import_module: Callable[[str], Any], copied: Sequence[str]) -> None:
+    def __init__(
+        self, name: str, import_module: Callable[[str], Any], copied: Sequence[str], replacements: Mapping[str, object]
+    ) -> None:
+        self._replacements = replacements
         self.__name__ = name
         self._copied = copied
         self._real = importlib.import_module(name)
@@ -108,20 +100,11 @@ class TorchModule:
         if not hasattr(self._real, name) and f"{self.__name__}.{name}" in self._copied:
             importlib.import_module(f"{self.__name__}.{name}")
         value = getattr(self._real, name)
-        if name in REPLACEMENTS:
-            value = REPLACEMENTS[name]
-        elif name == "get_rendezvous_handler":
-            value = self._create_handler
+        if name in self._replacements:
+            value = self._replacements[name]
         elif isinstance(value, ModuleType):
             value = self._import_module(value.__name__)
         elif getattr(value, "__module__", None) in self._copied:
             value = getattr(self._import_module(value.__module__), name)
         vars(self)[name] = value
         return value
-
-    def _create_handler(self, parameters: Any) -> Any:
-        entry_points = self._import_module("rallypoint.impl.agent.torchrun")
-        handler = getattr(entry_points, parameters.backend.replace("-", "_"))()(parameters)
-        if isinstance(agent := current_network_process(), Agent):
-            record_joins(handler, agent.name, lambda: agent.world.now, agent.training.joins.append)
-        return handler

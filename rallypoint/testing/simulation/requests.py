@@ -1,4 +1,4 @@
-"""Records the requests of simulated agents as RALLYPOINT_TRACE does, but in memory."""
+"""Records the requests of simulated nodes as RALLYPOINT_TRACE does, but in memory."""
 
 from __future__ import annotations
 
@@ -6,9 +6,8 @@ import json
 from typing import Any
 
 from rallypoint.impl.core.trace import Trace, TraceFormat
-from rallypoint.testing.simulation.kernel import Process, current_process
+from rallypoint.testing.simulation.kernel import Process
 from rallypoint.testing.simulation.threads import Local
-from rallypoint.testing.simulation.training import Agent
 
 
 class MemoryTrace(Trace):
@@ -30,13 +29,3 @@ class MemoryTrace(Trace):
         if not self._process.is_dead:  # The threads of a killed process still unwind.
             self._lines.append(json.dumps({"event": event, "number": number, "monotonic": now, "wall": now, **fields}))
         return number
-
-
-def open_trace(rules: Any, form: TraceFormat, root: str = "") -> Trace | None:
-    """Stand in for the function of this name in ``impl/core/trace.py``."""
-    agent = current_process()
-    if not isinstance(agent, Agent) or agent.training.request_traces is None:
-        return None
-    lines: list[str] = []
-    agent.training.request_traces.append((agent.name, lines))
-    return MemoryTrace(agent, lines, rules, form, root)

@@ -9,7 +9,7 @@ from importlib import import_module
 from random import Random
 
 from rallypoint.testing.simulation.kernel import Process, Variable
-from rallypoint.testing.simulation.loader import Program
+from rallypoint.testing.simulation.loader import SimulatedCode
 
 SMALL_SIZES = {
     ("store.v3", "MAX_BATCH_KEYS"): (1, 2, 3),
@@ -24,7 +24,7 @@ SMALL_SIZES = {
 """The keys name a module of ``impl/`` and its constant."""
 
 
-def give_sizes(program: Program, process: Process, seed: int) -> None:
+def give_sizes(program: SimulatedCode, process: Process, seed: int) -> None:
     """Make about half of the sizes small. The seed 0 keeps all of them as they are."""
     random = Random(seed)
     for (module, name), small in SMALL_SIZES.items():

@@ -17,16 +17,17 @@ import signal
 import sys
 import traceback
 import uuid
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from functools import cache
 from random import Random
 from types import ModuleType
 from typing import Any, NoReturn
 
 from rallypoint.testing.cluster import ClusterError
-from rallypoint.testing.simulation import kernel, linux, network, subprocesses, threads, workers
+from rallypoint.testing.simulation import kernel, network, polling, threads
 from rallypoint.testing.simulation.kernel import PROCESSOR, current_process, current_task
 
+OPEN_FILES = 1 << 20
 PURE_MODULES = frozenset(
     """__future__ abc argparse array ast base64 binascii bisect builtins codecs collections contextlib contextvars copy
     dataclasses difflib enum errno fnmatch functools hashlib heapq httptools importlib inspect io ipaddress itertools
@@ -38,10 +39,10 @@ PURE_MODULES = frozenset(
 class SimulatedModule(ModuleType):
     """Stands for a module through which a program could reach the machine."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, replacements: Mapping[str, object]) -> None:
         super().__init__(name)
         # As a method of the class, ``__getattr__`` would also slow down the look-up of every name that is there.
-        vars(self).update(REPLACEMENTS.get(name, {}), __name__=name, __getattr__=self._find_missing)
+        vars(self).update(replacements, __name__=name, __getattr__=self._find_missing)
 
     def _find_missing(self, name: str) -> Any:
         value = getattr(importlib.__import__(self.__name__, fromlist=[name]), name)  # It may be a submodule.
@@ -220,7 +221,6 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
     },
     "os": {
         **_real("os", "fspath strerror PathLike"),
-        **linux.OS_CALLS,
         "path": os.path,
         "environ": ENVIRONMENT,
         "getenv": ENVIRONMENT.get,
@@ -233,9 +233,9 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
         name: _pseudorandom(name)
         for name in ("random", "uniform", "randrange", "randint", "choice", "shuffle", "getrandbits", "randbytes")
     },
-    "resource": {"getrlimit": linux.getrlimit, "prlimit": linux.prlimit, "setrlimit": _do_nothing},
+    "resource": {"getrlimit": lambda _: (OPEN_FILES, OPEN_FILES), "setrlimit": _do_nothing},
     "secrets": {"token_hex": lambda size: _random().randbytes(size).hex(), "randbits": _seeded("getrandbits")},
-    "select": {"poll": workers.Poll, "select": linux.select},
+    "select": {"poll": polling.Poll},
     "signal": {
         **_real("signal", "Signals strsignal default_int_handler"),
         "signal": _set_signal_handler,
@@ -246,14 +246,13 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
     "socket": {
         "create_connection": network.create_connection,
         "create_server": lambda address, **_: network.Listener(network.current_network_process(), address[1]),
-        "socket": subprocesses.create_socket,
+        "socket": network.RouteProbe,
         "socketpair": network.socketpair,
         "getaddrinfo": network.getaddrinfo,
         "gethostname": network.gethostname,
         "getfqdn": lambda name="": name or network.gethostname(),
         "has_dualstack_ipv6": lambda: False,
     },
-    "subprocess": {"Popen": subprocesses.Popen},
     "sys": {
         **_real("sys", "exc_info exit intern _getframe"),
         "argv": ["torchrun"],
@@ -276,7 +275,6 @@ REPLACEMENTS: dict[str, dict[str, Any]] = {
         "get_ident": lambda: current_task().ident,
     },
     "time": {
-        "clock_gettime": linux.clock_gettime,
         "monotonic": kernel.monotonic,
         "perf_counter": kernel.monotonic,
         "sleep": kernel.sleep,

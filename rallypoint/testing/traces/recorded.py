@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from rallypoint.spec.protocols import Protocol
+from rallypoint.spec.parts import Protocol
 from rallypoint.testing.traces.protocols import PROTOCOLS, of
 from rallypoint.testing.traces.record import History
 

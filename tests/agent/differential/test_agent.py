@@ -13,7 +13,7 @@ from samples import slow_except
 from scripts import ScriptJob
 from torch.distributed.elastic import events, metrics
 
-from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci

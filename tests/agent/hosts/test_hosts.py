@@ -10,7 +10,7 @@ from separate_hosts import BRIDGE, ETCD, create_hosts, on_hosts, shell, start_et
 from whole_jobs import Job
 
 from rallypoint.impl.transport import tcpstore
-from rallypoint.testing.jobs.torchrun_job import BACKENDS, C10D
+from rallypoint.testing.agent.jobs.torchrun_job import BACKENDS, C10D
 
 pytestmark = pytest.mark.ci
 

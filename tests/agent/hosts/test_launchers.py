@@ -13,7 +13,7 @@ from separate_hosts import BRIDGE, create_hosts, on_hosts
 from warm_torchrun import install_warm_torchrun
 from whole_jobs import Job
 
-from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
 
 pytestmark = pytest.mark.ci
 PORT = 29400

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rallypoint.testing.jobs.torchrun_job import BACKENDS
+from rallypoint.testing.agent.jobs.torchrun_job import BACKENDS
 
 
 @pytest.fixture(params=BACKENDS)

@@ -25,7 +25,7 @@ from rallypoint.impl.agent.workers.guard import RLIMIT_LOCKS
 from rallypoint.impl.agent.workers.hooks import startup_path
 from rallypoint.impl.agent.workers.processes import WorkerProcesses
 from rallypoint.model.agent.workers import saves
-from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import isolated
 

@@ -12,8 +12,8 @@ import pytest
 from click.testing import CliRunner
 from scripts import ScriptJob
 
-from rallypoint.cli.status.command import command
-from rallypoint.history.files import read_files
+from rallypoint.agent.history.files import read_files
+from rallypoint.cli.agent.status.command import command
 from rallypoint.impl.agent.job import history_file
 from rallypoint.impl.agent.job.history_file import HistoryFile, is_users_log_dir
 from rallypoint.testing.processes.child import wait_until

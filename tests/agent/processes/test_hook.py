@@ -11,7 +11,7 @@ import pytest
 from scripts import ScriptJob
 
 from rallypoint.impl.agent.workers.hooks import WorkerHooks, startup_path
-from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import isolated
 

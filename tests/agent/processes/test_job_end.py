@@ -16,7 +16,7 @@ from whole_jobs import Job
 from rallypoint.impl.agent import elastic_agent, selection
 from rallypoint.impl.agent.launch import describe_launch
 from rallypoint.impl.agent.selection import install_agent
-from rallypoint.testing.jobs.torchrun_job import BACKENDS, C10D
+from rallypoint.testing.agent.jobs.torchrun_job import BACKENDS, C10D
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import isolated
 

@@ -10,7 +10,7 @@ import pytest
 from scripts import ScriptJob
 from test_processes import is_alive
 
-from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci

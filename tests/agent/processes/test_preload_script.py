@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from scripts import ScriptJob
 
-from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 IS_SPARE = "(b'RANK' not in os.environ._data)"

@@ -8,7 +8,7 @@ from samples import slow_except
 from whole_jobs import Job
 
 from rallypoint.cli.main import main
-from rallypoint.testing.jobs.torchrun_job import BACKENDS
+from rallypoint.testing.agent.jobs.torchrun_job import BACKENDS
 from rallypoint.testing.processes.network import isolated
 
 

@@ -5,8 +5,8 @@ from functools import cache
 
 from scripted_jobs import C10D, ETCD3
 
+from rallypoint.testing.agent.simulation.program import Program
 from rallypoint.testing.simulation.kernel import Task
-from rallypoint.testing.simulation.loader import Program
 from rallypoint.testing.simulation.network import NetworkProcess
 
 READERS = {
@@ -23,7 +23,10 @@ class Call:
     def __init__(self, cluster, kind, node="", force=False, timeout_s=300, host=""):
         self.cluster, self.step, module = cluster, None, cluster.program.module
         protocol, index = READERS[cluster.job.backend]
-        reader, delivery = module(f"rallypoint.cli.protocols.{protocol}"), module("rallypoint.cli.operate.delivery")
+        reader, delivery = (
+            module(f"rallypoint.cli.protocols.{protocol}"),
+            module("rallypoint.cli.agent.operate.delivery"),
+        )
         command = module("rallypoint.model.agent.job.commands").Command(
             kind, timeout_s, host or (node and cluster.host_name(node)), force
         )

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from rallypoint.cli.main import main
-from rallypoint.testing.campaign import Batch, play_batch, shrink_simulated, simulate
-from rallypoint.testing.invariants.floors import MEMBERS_BEHIND_FIREWALL, fixed_schedules
+from rallypoint.testing.agent.campaign import Batch, play_batch, shrink_simulated, simulate
+from rallypoint.testing.agent.invariants.floors import MEMBERS_BEHIND_FIREWALL, fixed_schedules
 from rallypoint.testing.simulation import Program
 from rallypoint.testing.simulation.loader import PACKAGE
 

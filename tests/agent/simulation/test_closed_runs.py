@@ -7,9 +7,9 @@ import pytest
 from samples import slow_except
 from scripted_jobs import C10D, ETCD, ETCD3, ETCD_V2, log_of, punctual_cluster, seconds_until_training, start
 
+from rallypoint.testing.agent.simulation.cluster import installed_program
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation import BACKENDS
-from rallypoint.testing.simulation.cluster import installed_program
 from rallypoint.testing.simulation.etcd2 import V2Api
 from rallypoint.testing.simulation.etcd3 import V3Api
 from rallypoint.testing.simulation.kernel import current_process

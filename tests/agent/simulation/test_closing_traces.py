@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from scripted_jobs import C10D, ETCD, ETCD3, log_of, punctual_cluster, start
 
+from rallypoint.testing.agent.simulation.cluster import installed_program
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
-from rallypoint.testing.simulation.cluster import installed_program
 from rallypoint.testing.traces.files import Run, parse
 from rallypoint.testing.traces.record import Attempt
 from rallypoint.testing.traces.replay import RejectedError, replay

@@ -8,8 +8,8 @@ from samples import slow_except
 
 from rallypoint import testing
 from rallypoint.testing import Fault, FaultKind, Finish, JobMachine, NodeSpec, Opening, Settle, Violation, Wait
-from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
-from rallypoint.testing.moves import MOVES, Move, fail_worker
+from rallypoint.testing.agent.invariants.promises.any_rendezvous import INVARIANTS
+from rallypoint.testing.agent.moves import MOVES, Move, fail_worker
 
 pytestmark = pytest.mark.ci
 RULES = """fail_worker lose_node add_node disturb_warm_job disturb_node disturb_store cut_members_from_store

@@ -11,9 +11,9 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from scripted_jobs import C10D, log_of, punctual_cluster, round_sizes, start
 
+from rallypoint.testing.agent.simulation.devices import DeviceSpec, Operation
 from rallypoint.testing.cluster import JobSpec, NodeSpec, Outcome
 from rallypoint.testing.simulation import Program
-from rallypoint.testing.simulation.devices import DeviceSpec, Operation
 from rallypoint.testing.simulation.loader import PACKAGE
 
 pytestmark = pytest.mark.ci

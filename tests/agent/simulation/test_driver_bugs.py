@@ -7,8 +7,8 @@ from samples import slow_except
 from scripted_jobs import C10D, ETCD3
 
 from rallypoint.testing import Fault, FaultKind, JobSpec, NodeSpec, Settle, Start, Wait
-from rallypoint.testing.campaign import simulate
-from rallypoint.testing.generator import BATCHING_MAX_NODES
+from rallypoint.testing.agent.campaign import simulate
+from rallypoint.testing.agent.generator import BATCHING_MAX_NODES
 from rallypoint.testing.schedule import Schedule
 from rallypoint.testing.simulation import Program
 from rallypoint.testing.simulation.loader import PACKAGE

@@ -21,11 +21,10 @@ from rallypoint.impl.dynamic.wire import document_of, load_state, unpickle_state
 from rallypoint.impl.transport.tcpstore import Query
 from rallypoint.model.agent.job import NODE_FAILED
 from rallypoint.model.dynamic.batch import MIN_NODES
+from rallypoint.testing.agent.simulation.places import is_within
 from rallypoint.testing.cluster import JobSpec
-from rallypoint.testing.simulation.cluster import STORE_ADDRESS
 from rallypoint.testing.simulation.kernel import EPOCH, Task
-from rallypoint.testing.simulation.network import NetworkProcess
-from rallypoint.testing.simulation.places import is_within
+from rallypoint.testing.simulation.network import STORE_ADDRESS, NetworkProcess
 from rallypoint.testing.simulation.tcpstore import TcpStoreServer, _Request
 
 pytestmark = pytest.mark.ci

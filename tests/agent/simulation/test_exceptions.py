@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 from scripted_jobs import C10D, ETCD3
 
+from rallypoint.testing.agent.invariants.catalog import POLICIES
+from rallypoint.testing.agent.invariants.history import Incident
+from rallypoint.testing.agent.run import replay
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, LogLine, NodeSpec
-from rallypoint.testing.invariants.catalog import POLICIES
 from rallypoint.testing.invariants.definition import Ledger
-from rallypoint.testing.invariants.history import Incident
-from rallypoint.testing.run import replay
 from rallypoint.testing.schedule import Schedule, Settle, Start, Wait
 from rallypoint.testing.simulation import SimulatedCluster
 

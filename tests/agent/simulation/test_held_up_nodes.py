@@ -4,8 +4,8 @@ import pytest
 from samples import sized, slow_except
 from scripted_jobs import C10D, ETCD3, ETCD_V2, log_of, punctual_cluster, start
 
+from rallypoint.testing.agent.run import replay
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
-from rallypoint.testing.run import replay
 from rallypoint.testing.schedule import Schedule, Settle, Start, Wait
 from rallypoint.testing.simulation import SimulatedCluster
 

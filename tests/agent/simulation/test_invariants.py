@@ -13,20 +13,20 @@ from rallypoint.cli.main import main
 from rallypoint.model.agent.job.events import Written
 from rallypoint.model.agent.job.record import RUNNING
 from rallypoint.testing import JobMachine
-from rallypoint.testing.campaign import plan_batches, shrink_simulated, simulate
+from rallypoint.testing.agent.campaign import plan_batches, shrink_simulated, simulate
+from rallypoint.testing.agent.invariants.catalog import POLICIES
+from rallypoint.testing.agent.invariants.history import Incident, Node
+from rallypoint.testing.agent.invariants.promises.any_rendezvous import INVARIANTS
+from rallypoint.testing.agent.moves import lose_machine_repeatedly
+from rallypoint.testing.agent.run import JobRun
+from rallypoint.testing.agent.simulation.training import Activity, Habit
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, LogLine, NodeSpec, Outcome
-from rallypoint.testing.invariants.catalog import POLICIES
 from rallypoint.testing.invariants.definition import Ledger
-from rallypoint.testing.invariants.history import Incident, Node
-from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
-from rallypoint.testing.moves import lose_machine_repeatedly
 from rallypoint.testing.results import Violation
-from rallypoint.testing.run import JobRun
 from rallypoint.testing.schedule import Schedule, Settle, Start, Wait
 from rallypoint.testing.schedule_reader import load_schedule
 from rallypoint.testing.simulation import BACKENDS, Program, SimulatedCluster
 from rallypoint.testing.simulation.loader import PACKAGE
-from rallypoint.testing.simulation.training import Activity, Habit
 
 STEPS = Start("A"), Start("B", NodeSpec(workers=2)), Settle(), Fault(FaultKind.FAIL_WORKER, "B"), Settle(), Wait(6)
 RESTARTED = Schedule(JobSpec(ETCD3, 1, 2, 1, {"last_call_timeout": "1"}), STEPS)

@@ -14,10 +14,10 @@ from scripted_jobs import (
     steady_cluster,
 )
 
-from rallypoint.testing.campaign import simulate
+from rallypoint.testing.agent.campaign import simulate
+from rallypoint.testing.agent.simulation.cluster import installed_program
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec, Outcome
 from rallypoint.testing.schedule import Schedule, Settle, Start, Wait
-from rallypoint.testing.simulation.cluster import installed_program
 from rallypoint.testing.simulation.kernel import current_process
 
 pytestmark = pytest.mark.ci

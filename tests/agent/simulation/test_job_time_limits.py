@@ -14,8 +14,8 @@ from scripted_jobs import (
 )
 
 from rallypoint.model.agent.job.limits import Limits
+from rallypoint.testing.agent.simulation.cluster import installed_program
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
-from rallypoint.testing.simulation.cluster import installed_program
 
 TTL_S = 6
 GRACE_S = 60

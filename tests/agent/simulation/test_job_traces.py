@@ -11,7 +11,7 @@ from rallypoint.model.agent.job.events import Planned, Sent, Written
 from rallypoint.model.agent.job.machine.recording import VERSION
 from rallypoint.model.agent.job.record import Record
 from rallypoint.model.errors import UnusableError
-from rallypoint.testing.campaign import Batch, play_batch
+from rallypoint.testing.agent.campaign import Batch, play_batch
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec, Outcome
 from rallypoint.testing.simulation import BACKENDS, Program
 from rallypoint.testing.simulation.loader import PACKAGE

@@ -7,7 +7,7 @@ from hypothesis import settings
 from hypothesis.stateful import invariant
 
 from rallypoint.testing import Fault, FaultKind, JobMachine, JobSpec, NodeSpec, Settle, Start, Wait
-from rallypoint.testing.run import JobRun
+from rallypoint.testing.agent.run import JobRun
 from rallypoint.testing.simulation import Program, SimulatedCluster
 from rallypoint.testing.simulation.loader import PACKAGE
 

@@ -3,7 +3,7 @@
 import pytest
 
 from rallypoint.testing import Fault, FaultKind, JobSpec, Settle, Start, Wait
-from rallypoint.testing.campaign import simulate
+from rallypoint.testing.agent.campaign import simulate
 from rallypoint.testing.schedule import Schedule
 
 

@@ -5,8 +5,8 @@ from scripted_jobs import ETCD, ETCD3, ETCD_V2, log_of, punctual_cluster, second
 from test_closed_runs import lose_the_data, run_another_command_from_now_on
 
 from rallypoint.model.agent.job.messages import MISSED_ROSTER
+from rallypoint.testing.agent.simulation.cluster import installed_program
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
-from rallypoint.testing.simulation.cluster import installed_program
 
 pytestmark = [pytest.mark.ci, pytest.mark.parametrize("backend", [ETCD3, ETCD, ETCD_V2])]
 

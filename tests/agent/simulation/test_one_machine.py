@@ -11,7 +11,7 @@ from scripted_jobs import ETCD3
 from rallypoint.model.agent.job.machine import life
 from rallypoint.model.agent.job.machine.phases import Errand
 from rallypoint.testing import Fault, FaultKind, JobSpec, Settle, Start, Wait
-from rallypoint.testing.campaign import simulate
+from rallypoint.testing.agent.campaign import simulate
 from rallypoint.testing.schedule import Schedule
 from rallypoint.testing.simulation import Program
 from rallypoint.testing.simulation.loader import PACKAGE

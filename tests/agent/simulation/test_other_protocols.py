@@ -10,9 +10,9 @@ from rallypoint.model.agent.job.record import INTERRUPTED, RUNNING, Record, deco
 from rallypoint.model.core.codec import decode, encode
 from rallypoint.model.core.release import Release
 from rallypoint.model.errors import BrokenDocumentError
+from rallypoint.testing.agent.simulation.cluster import installed_program
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 from rallypoint.testing.simulation import SimulatedCluster
-from rallypoint.testing.simulation.cluster import installed_program
 
 OLDER, NEWER = Release(), Release(RELEASE.protocol + 1, "99.0")
 

@@ -11,15 +11,15 @@ from planted_bugs import BUGS
 from samples import slow_except
 from scripted_jobs import C10D, ETCD, ETCD3
 
-from rallypoint.cli.check.simulation import check_floors, report_jobs
+from rallypoint.cli.agent.check.simulation import check_floors, report_jobs
 from rallypoint.cli.main import main
-from rallypoint.testing.campaign import simulate
+from rallypoint.testing.agent.campaign import simulate
+from rallypoint.testing.agent.invariants.catalog import POLICIES
+from rallypoint.testing.agent.invariants.floors import FIXED_JOBS
+from rallypoint.testing.agent.run import replay
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
-from rallypoint.testing.invariants.catalog import POLICIES
 from rallypoint.testing.invariants.definition import Ledger, Promises, Tally, excuse
-from rallypoint.testing.invariants.floors import FIXED_JOBS
 from rallypoint.testing.results import Result
-from rallypoint.testing.run import replay
 from rallypoint.testing.schedule import Schedule, Start, Wait
 from rallypoint.testing.simulation import Program, SimulatedCluster
 from rallypoint.testing.simulation.loader import PACKAGE
@@ -60,7 +60,7 @@ def test_each_situation_is_counted_once_as_checked_or_by_its_exception(once, exp
 @pytest.fixture
 def jobs_seem_costly(monkeypatch):
     """Every job that reaches its end violates the regression check ``NobodySpins``."""
-    monkeypatch.setattr("rallypoint.testing.invariants.regressions.costs.MAX_BUSY_LOOP_S", -1)
+    monkeypatch.setattr("rallypoint.testing.agent.invariants.regressions.costs.MAX_BUSY_LOOP_S", -1)
 
 
 @pytest.mark.usefixtures("jobs_seem_costly")

@@ -10,12 +10,12 @@ import pytest
 from scripted_jobs import C10D, ETCD3, seconds_until_training, start
 from test_commands import Call, job
 
-from rallypoint.cli.status.metrics import history_exposition
-from rallypoint.cli.status.page import draw_page
-from rallypoint.history.jobs import WRITE_DELAY_S
+from rallypoint.agent.history.jobs import WRITE_DELAY_S
+from rallypoint.cli.agent.status.metrics import history_exposition
+from rallypoint.cli.agent.status.page import draw_page
 from rallypoint.model.agent.job.history import find_alive_interval_s
+from rallypoint.testing.agent.invariants.promises.reports import read_accounts
 from rallypoint.testing.cluster import Fault, FaultKind, NodeSpec
-from rallypoint.testing.invariants.promises.reports import read_accounts
 from rallypoint.testing.simulation.kernel import EPOCH
 
 ALERTS = Path(__file__).parents[3] / "examples/alerts.yaml"

@@ -4,15 +4,16 @@ import pytest
 from samples import sized
 from scripted_jobs import C10D
 
-from rallypoint.testing.campaign import Batch, play_batch
+from rallypoint.testing.agent.campaign import Batch, play_batch
+from rallypoint.testing.agent.run import replay
+from rallypoint.testing.agent.search import Search, SearchedRun
+from rallypoint.testing.agent.simulation.cluster import installed_program
+from rallypoint.testing.agent.simulation.probes import DRIVERS, PAIRS
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
-from rallypoint.testing.run import replay
+from rallypoint.testing.coverage import Target
 from rallypoint.testing.schedule import Schedule, Settle, Start
 from rallypoint.testing.schedule_reader import load_schedule
-from rallypoint.testing.search import Search, SearchedRun
 from rallypoint.testing.simulation import Program, SimulatedCluster
-from rallypoint.testing.simulation.cluster import installed_program
-from rallypoint.testing.simulation.probes import DRIVERS, PAIRS, Target
 
 pytestmark = pytest.mark.ci
 RESTART = Schedule(

@@ -6,9 +6,9 @@ import pytest
 from scripted_jobs import ETCD3, EVERY_BACKEND, log_of, punctual_cluster, seconds_until_training, start
 
 from rallypoint.model.agent.job.messages import SECOND_JOB
+from rallypoint.testing.agent.invariants.promises.reports import read_accounts
+from rallypoint.testing.agent.simulation.cluster import installed_program
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
-from rallypoint.testing.invariants.promises.reports import read_accounts
-from rallypoint.testing.simulation.cluster import installed_program
 
 
 @pytest.fixture(autouse=True)

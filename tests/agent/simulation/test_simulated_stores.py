@@ -13,8 +13,7 @@ from torch.distributed import DistError
 from rallypoint.impl.transport.tcpstore import serve
 from rallypoint.testing.cluster import JobSpec
 from rallypoint.testing.simulation import SimulatedCluster
-from rallypoint.testing.simulation.cluster import STORE_ADDRESS
-from rallypoint.testing.simulation.network import NetworkProcess
+from rallypoint.testing.simulation.network import STORE_ADDRESS, NetworkProcess
 from rallypoint.testing.simulation.tcpstore import TcpStoreServer
 
 pytestmark = pytest.mark.ci

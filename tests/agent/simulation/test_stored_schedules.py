@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from samples import slow_except
 
-from rallypoint.testing.campaign import simulate
+from rallypoint.testing.agent.campaign import simulate
 from rallypoint.testing.schedule_reader import load_schedule
 
 FILES = sorted(Path(__file__).with_name("schedules").iterdir())

@@ -17,7 +17,7 @@ from rallypoint.impl.core.retry import retry_while_unavailable
 from rallypoint.impl.transport.tcpstore import serve
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.store import Find, Publish, Swap
-from rallypoint.testing.jobs.idle import Agents
+from rallypoint.testing.agent.jobs.idle import Agents
 from rallypoint.testing.processes.child import wait_until
 from rallypoint.testing.processes.network import PORT, isolated
 

@@ -9,7 +9,7 @@ from samples import slow_except
 from scripts import ScriptJob
 
 from rallypoint.impl.agent.workers.fencing import await_orphaned_guards
-from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci

@@ -10,8 +10,8 @@ import pytest
 
 from rallypoint.cli.check import command as check
 from rallypoint.cli.check import parts as check_parts
-from rallypoint.cli.check.parts import Part, Task
 from rallypoint.cli.check.rows import Checked, Row
+from rallypoint.cli.check.tasks import Part, Task
 from rallypoint.cli.main import main
 from rallypoint.spec.protocols import MODELLED
 from rallypoint.testing.processes.child import wait_until

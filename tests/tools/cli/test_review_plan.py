@@ -7,8 +7,9 @@ import pytest
 from rallypoint.cli.check import formal, parts
 from rallypoint.cli.shared import spaces
 from rallypoint.model.errors import UnusableError
+from rallypoint.spec.agent.protocols import JOB
 from rallypoint.spec.clauses import definitions_in
-from rallypoint.spec.protocols import JOB, PROTOCOLS, REGISTER
+from rallypoint.spec.protocols import PROTOCOLS, REGISTER
 from rallypoint.tla.tools.manifest import load_manifest, select
 from tools import tla_configurations
 from tools.review import changes, generated, graphs, proofs, quick_tests, traces

@@ -13,9 +13,10 @@ import pytest
 from samples import slow_except
 
 from rallypoint.cli.main import main
+from rallypoint.spec.agent.protocols import JOB
 from rallypoint.spec.clauses import Clause, definitions_in, load_clauses
 from rallypoint.spec.definitions import parse_definitions
-from rallypoint.spec.protocols import JOB, MODELLED, PROTOCOLS
+from rallypoint.spec.protocols import MODELLED, PROTOCOLS
 from rallypoint.spec.sources import ROOT
 from rallypoint.tla.tools.manifest import load_manifest
 from tools.review import changes, document, execution, graphs, impact, pairs, plan, since, traces

@@ -12,11 +12,12 @@ from torch.distributed.elastic.rendezvous.etcd_rendezvous import EtcdRendezvous
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.impl.etcd.pytorch_methods import PHASES
 from rallypoint.model.etcd.worker import TABLE
+from rallypoint.spec.clauses import load_clauses
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGE = (ROOT / "docs/verification/from_pytorch.md").read_text()
 OPERATORS = set(re.findall(r"^(\w+)(?:\(i\))? ==", (ROOT / "tla/Rendezvous.tla").read_text(), re.M))
-CLAUSES = set(re.findall(r'^id = "(.+)"', (ROOT / "spec/clauses.toml").read_text(), re.M))
+CLAUSES = {clause.id for clause in load_clauses()}
 
 
 def rows_of(text):

@@ -12,7 +12,8 @@ from torch.distributed.elastic.agent.server.api import SimpleElasticAgent
 from torch.distributed.elastic.rendezvous import rendezvous_handler_registry
 
 from rallypoint.cli.main import main
-from rallypoint.testing import JobMachine, Violation, comparison
+from rallypoint.testing import JobMachine, Violation
+from rallypoint.testing.agent import comparison
 from rallypoint.testing.schedule_reader import load_schedule
 
 ROOT = Path(__file__).parents[3]

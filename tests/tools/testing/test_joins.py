@@ -13,10 +13,10 @@ from torch.distributed import HashStore
 from torch.distributed.elastic.rendezvous import RendezvousInfo, RendezvousStoreInfo, rendezvous_handler_registry
 
 from rallypoint.testing import Fault, FaultKind, JobSpec, NodeSpec, Outcome, RealCluster, Settle, Start, Wait, Worker
-from rallypoint.testing.invariants.history import History, Incident, Node
-from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
-from rallypoint.testing.jobs.joins import record_joins
-from rallypoint.testing.run import JobRun
+from rallypoint.testing.agent.invariants.history import History, Incident, Node
+from rallypoint.testing.agent.invariants.promises.any_rendezvous import INVARIANTS
+from rallypoint.testing.agent.jobs.joins import record_joins
+from rallypoint.testing.agent.run import JobRun
 from rallypoint.testing.simulation import SimulatedCluster
 
 EXAMPLE = runpy.run_path(str(Path(__file__).parents[3] / "examples/sqlite_backend/sqlite_backend.py"))

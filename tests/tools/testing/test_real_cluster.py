@@ -13,10 +13,10 @@ from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.model.errors import UnusableError
 from rallypoint.testing import ClusterError, Fault, FaultKind, JobSpec, NodeSpec
+from rallypoint.testing.agent.real import RealCluster
+from rallypoint.testing.agent.real_host import _is_guard
 from rallypoint.testing.cluster import Outcome
 from rallypoint.testing.processes import tree
-from rallypoint.testing.real import RealCluster
-from rallypoint.testing.real_host import _is_guard
 
 pytestmark = pytest.mark.ci
 

@@ -10,8 +10,8 @@ from hypothesis import Phase, settings
 
 from rallypoint.cli.main import main
 from rallypoint.testing import BackendTests, Fault, FaultKind, JobMachine, JobSpec, NodeSpec, Start, Violation, Wait
-from rallypoint.testing.invariants.promises.any_rendezvous import INVARIANTS
-from rallypoint.testing.reporting import NOT_REPEATED
+from rallypoint.testing.agent.invariants.promises.any_rendezvous import INVARIANTS
+from rallypoint.testing.agent.reporting import NOT_REPEATED
 from rallypoint.testing.schedule import Schedule
 from rallypoint.testing.schedule_reader import load_schedule
 

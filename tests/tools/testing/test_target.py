@@ -5,8 +5,8 @@ from unittest import mock
 import pytest
 
 from rallypoint.testing import ClusterError
+from rallypoint.testing.agent.target import Target
 from rallypoint.testing.results import Result
-from rallypoint.testing.target import Target
 
 
 @pytest.mark.parametrize(("error", "is_reported"), [(ClusterError("too busy"), False), (KeyError("N1"), True)])

@@ -17,7 +17,7 @@ from samples import slow_except
 from warm_starts import WarmJob
 
 from rallypoint.checkpoints import newest_checkpoint
-from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.imports import lasting_objects
 from rallypoint.testing.processes.network import isolated
 

@@ -9,7 +9,7 @@ from samples import slow_except
 from surviving_jobs import SurvivingJob
 
 from rallypoint.impl.training.rounds.member import UNFINISHED
-from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci

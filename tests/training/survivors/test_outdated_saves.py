@@ -8,7 +8,7 @@ import pytest
 from samples import slow_except
 from surviving_jobs import KILL_WORKER, RAISE, SurvivingJob, is_alive, undisturbed_weights
 
-from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 ETCD = "rallypoint-etcd3"

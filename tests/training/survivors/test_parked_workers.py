@@ -13,7 +13,7 @@ from surviving_jobs import RAISE, SurvivingJob, is_alive
 
 from rallypoint.cli.main import main
 from rallypoint.impl.training.rounds.member import UNFINISHED
-from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci

@@ -12,7 +12,7 @@ from surviving_jobs import SurvivingJob
 
 from rallypoint.impl.agent.workers.channels import CHANNEL_VARIABLE, Channel
 from rallypoint.impl.training.rounds import link
-from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 SCRIPT = """

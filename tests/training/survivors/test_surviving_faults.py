@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 from surviving_jobs import HANG, KILL_NODE, KILL_WORKER, RAISE, SILENCE_NODE, SurvivingJob, is_alive
 
-from rallypoint.testing.jobs.torchrun_job import C10D
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci

@@ -29,8 +29,9 @@ if __name__ == "sitecustomize":
         if _hook:
             _hook.start(_spare.start if _spare else lambda: None)
             if "RALLYPOINT_CHANNEL" in os.environ and "RALLYPOINT_ROUND" not in os.environ:
-                from rallypoint.impl.training.rounds.advance import prepare_to_wait as _prepare_to_wait
+                from rallypoint.layers import additions as _additions
 
-                _prepare_to_wait()
+                for _addition in _additions("impl", "rounds.advance"):
+                    _addition.prepare_to_wait()
     if _absence and __name__ not in sys.modules:
         raise _absence  # Python ignores this error, and the script's own import then searches anew.

@@ -14,7 +14,8 @@ from rallypoint.model.agent.job.holders import NOTHING, Holding
 from rallypoint.model.agent.job.machine.actions import Action, Log, WriteAnswer
 from rallypoint.model.agent.job.machine.state import NodeState
 from rallypoint.model.agent.job.machine.values import Problem, Trouble
-from rallypoint.model.agent.job.record import ENDED, RUNNING, STOP, STOPPED_BY_OPERATOR, Label, Record
+from rallypoint.model.agent.job.record import ENDED, RUNNING, STOP, STOPPED_BY_OPERATOR, Record
+from rallypoint.model.core.labels import Label
 
 DRAINED = Problem(Trouble.DRAINED, "an operator has drained this node. Start it again to let it join the job")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rallypoint.testing import schedule as steps
-from rallypoint.testing.cluster import ClusterError
+from rallypoint.testing.cluster import ClusterError, NodeSpec
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.foreign.cluster import CALL_S, ForeignCluster
 from rallypoint.testing.handlers.foreign.promises import PROMISES, TIMEOUT, find_join_timeout, is_disturbed, was_struck
@@ -136,7 +136,7 @@ class ForeignRun(HandlerRun):
         if self._has_failed(node):
             if node.can_reach_store:
                 cluster.kill(node)
-                cluster.start_node(node.name, self.history.nodes[node.name].spec)
+                cluster.start_node(node.name, NodeSpec(kind=node.kind))
         elif self._must_join(node):
             cluster.begin(node, Method.JOIN)
         elif node.member and node.member.round in cluster.history.gathered_rounds:

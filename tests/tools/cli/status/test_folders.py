@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 
+from rallypoint.agent.history.files import read_files
+from rallypoint.agent.history.jobs import find_jobs
+from rallypoint.cli.agent.status.page import draw_page
 from rallypoint.cli.main import main
-from rallypoint.cli.status.page import draw_page
-from rallypoint.history.files import read_files
-from rallypoint.history.jobs import find_jobs
 
 
 @pytest.fixture

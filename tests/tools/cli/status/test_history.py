@@ -8,8 +8,8 @@ import pytest
 from click.testing import CliRunner
 from whole_jobs import Job
 
-from rallypoint.cli.status.command import command
-from rallypoint.testing.jobs.torchrun_job import BACKENDS
+from rallypoint.cli.agent.status.command import command
+from rallypoint.testing.agent.jobs.torchrun_job import BACKENDS
 from rallypoint.testing.processes.network import isolated
 
 

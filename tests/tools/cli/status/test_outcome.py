@@ -9,7 +9,8 @@ from staged import Status
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
-from rallypoint.cli.status.report import Member, Report
+from rallypoint.cli.agent.status.report import JobReport
+from rallypoint.cli.shared.report import Member
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.model.agent.job.record import STOPPED_BY_OPERATOR, Record
@@ -55,5 +56,5 @@ def test_status_says_how_a_job_has_ended(
 )
 def test_a_store_tells_a_stopped_and_a_dead_job_from_the_others(run, phase, cause, is_alive, ending) -> None:
     members = (Member("node", "member 0", is_alive, None, None, None),)
-    report = Report("", "", run, "", None, members=members, record=Record("job", phase=phase, cause=cause))
+    report = JobReport("", "", run, "", None, members=members, record=Record("job", phase=phase, cause=cause))
     assert (report.ending, "stopped" in report.state) == (ending, ending == "stopped")

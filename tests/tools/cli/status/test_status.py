@@ -15,7 +15,7 @@ from torch.distributed.elastic.rendezvous import RendezvousClosedError, Rendezvo
 
 from rallypoint.cli.main import main
 from rallypoint.cli.protocols.etcd import judged
-from rallypoint.cli.status.report import Report
+from rallypoint.cli.shared.report import Report
 from rallypoint.impl.core.identity import RoundMembers, host_of, new_identity
 from rallypoint.impl.etcd_rendezvous import create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer

@@ -1,0 +1,1 @@
+"""The parts of ``rallypoint check`` that run whole jobs."""

@@ -1,0 +1,1 @@
+"""Describes the agent's models in words."""

@@ -1,0 +1,1 @@
+"""What the helpers for training add to the commands."""

@@ -1,0 +1,1 @@
+"""Describes the models of the helpers for training in words."""
