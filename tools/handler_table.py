@@ -19,7 +19,7 @@ from torch.distributed.elastic.rendezvous import RendezvousHandler, RendezvousPa
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 from rallypoint.impl.etcd_server import EtcdServer
-from rallypoint.impl.transport.tcpstore import serve
+from rallypoint.impl.transport.tcpstore_server import serve
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.npu.cann import find_cann
 from rallypoint.testing import ForeignMachine, run_machine

@@ -14,7 +14,8 @@ from torch.distributed.elastic.rendezvous import RendezvousStateError
 from rallypoint.impl.core.addresses import is_this_host
 from rallypoint.impl.core.retry import RETRY_PAUSE_S
 from rallypoint.impl.dynamic.shared_state import SharedState
-from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, serve
+from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore
+from rallypoint.impl.transport.tcpstore_server import serve
 from rallypoint.model.errors import Unavailable
 
 NO_STATE = b"Y2FuaW1hZGFt"  # what the key of a run holds at first, as c10d has it

@@ -1,4 +1,4 @@
-"""A client of c10d's TCPStore, and who hosts one.
+"""A client of c10d's TCPStore.
 
 torch's own client has no deadline where the host of its store hangs, blocks all threads while one of them waits, never
 connects again, and prints stack traces for each of these. This one speaks the same protocol over a plain socket: every
@@ -21,14 +21,12 @@ from enum import IntEnum
 from typing import TypeAlias, TypeVar
 
 import torch.distributed as dist
-from torch.distributed import DistError, DistNetworkError, DistStoreError, TCPStore  # type: ignore[attr-defined]
+from torch.distributed import DistNetworkError, DistStoreError
 from torch.distributed.distributed_c10d import Store
 
 from rallypoint.impl.core.addresses import connect
 from rallypoint.impl.core.interruption import wait_on
-from rallypoint.impl.core.servers import start_server
 from rallypoint.impl.transport.latency import Latency
-from rallypoint.model.errors import UnusableError
 
 Text: TypeAlias = str | bytes
 _T = TypeVar("_T")
@@ -555,15 +553,3 @@ class _Clone(CheckedTcpStore):
 
 _pinned: list[TcpStore] = []
 """All clones. A process group holds only the C++ half of one, for nobody knows how long."""
-
-
-def serve(port: int) -> TCPStore | None:
-    """Start a store that lasts as long as the returned object. Return None if the port is taken."""
-    try:
-        return start_server(port, is_shared=True)
-    except DistError as error:
-        if "EADDRINUSE" in str(error):
-            return None
-        raise UnusableError(
-            f"no store can be served: {error}", f"port {port}", "check this user's rights and limits"
-        ) from error

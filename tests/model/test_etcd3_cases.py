@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from message_facts import mentions
 
-from rallypoint.model.agent.job import NODE_FAILED
+from rallypoint.model.core.run import NODE_FAILED
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import store as etcd3

@@ -16,6 +16,7 @@ _PROTOCOLS = {
     "impl/dynamic": ("dynamic", "job"),
     "impl/etcd_rendezvous_backend.py": ("dynamic", "register"),
     "impl/transport/tcpstore.py": ("dynamic", "job"),
+    "impl/transport/tcpstore_server.py": ("dynamic", "job"),
     "impl/transport/": _ON_ETCD,
     "impl/store/": _ON_ETCD,
     "impl/etcd_server.py": (),

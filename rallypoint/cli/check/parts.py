@@ -1,7 +1,7 @@
 """The parts of ``rallypoint check``, which ``--only`` chooses from.
 
-To add a part, write a function that yields its tasks and enter it in ``PARTS``. A new kind of row also needs a line in
-``rows.KINDS``.
+To add a part, write a function that yields its tasks and enter it in ``PARTS``, here or in ``cli/agent/check``. A new
+kind of row also needs a line in ``rows.KINDS``.
 """
 
 from __future__ import annotations

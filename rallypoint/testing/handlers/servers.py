@@ -13,7 +13,8 @@ from rallypoint.impl.server.etcd_cluster import EtcdCluster
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
 from rallypoint.impl.transport.etcd_http import Answer, EtcdHttp, Node
-from rallypoint.impl.transport.tcpstore import TcpStore, serve
+from rallypoint.impl.transport.tcpstore import TcpStore
+from rallypoint.impl.transport.tcpstore_server import serve
 from rallypoint.model.etcd3.store import Put
 from rallypoint.testing.cluster import ClusterError, FaultKind
 from rallypoint.testing.gates.faults import HISTORY_EVENTS

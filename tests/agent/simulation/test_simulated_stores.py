@@ -10,7 +10,7 @@ import pytest
 from scripted_jobs import C10D, ETCD
 from torch.distributed import DistError
 
-from rallypoint.impl.transport.tcpstore import serve
+from rallypoint.impl.transport.tcpstore_server import serve
 from rallypoint.testing.cluster import JobSpec
 from rallypoint.testing.simulation import SimulatedCluster
 from rallypoint.testing.simulation.network import STORE_ADDRESS, NetworkProcess

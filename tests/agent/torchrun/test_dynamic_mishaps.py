@@ -14,7 +14,7 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 from rallypoint.impl.core.retry import retry_while_unavailable
-from rallypoint.impl.transport.tcpstore import serve
+from rallypoint.impl.transport.tcpstore_server import serve
 from rallypoint.model.dynamic.document import Document
 from rallypoint.model.dynamic.store import Find, Publish, Swap
 from rallypoint.testing.agent.jobs.idle import Agents

@@ -18,8 +18,8 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousStateError,
 )
 from torch.distributed.elastic.rendezvous.etcd_rendezvous_backend import EtcdRendezvousBackend as UpstreamBackend
-from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
+from rallypoint.impl.dynamic_rendezvous import create_etcd_v2_handler
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend, create_backend
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
@@ -359,7 +359,7 @@ def test_a_store_that_cannot_be_constructed_fails_before_any_node_joins(
     monkeypatch.setattr(EtcdStore, "__init__", unconstructible)
     run = RendezvousParameters("rallypoint-etcd-v2", etcd_server.get_endpoint(), prefix[6:], 1, 1)
     with pytest.raises(TypeError, match="No constructor"):
-        get_rendezvous_handler(run)
+        create_etcd_v2_handler(run)
     assert EtcdRendezvousBackend(etcd_server.get_client(), prefix[6:], STATE_PREFIX).get_state() is None
 
 

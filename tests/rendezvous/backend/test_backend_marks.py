@@ -13,9 +13,9 @@ from lossy_network import LossyNetwork, is_watch
 from torch.distributed import DistStoreError
 from torch.distributed.elastic.rendezvous import RendezvousConnectionError, RendezvousParameters
 from torch.distributed.elastic.rendezvous.etcd_rendezvous_backend import EtcdRendezvousBackend as PyTorchBackend
-from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 from rallypoint.impl.core.retry import BACKOFF_PAUSES_S
+from rallypoint.impl.dynamic_rendezvous import create_etcd_v2_handler
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX, EtcdRendezvousBackend
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.testing.handlers.margins import MAX_REQUESTS_PER_S
@@ -118,7 +118,7 @@ def test_a_creation_succeeds_if_pytorch_replaces_the_unconfirmed_state(etcd_serv
 def test_the_handler_of_a_job_stores_its_state_as_pytorch_does(etcd_server, prefix):
     run_id = prefix.replace("/", "")
     parameters = RendezvousParameters("rallypoint-etcd-v2", etcd_server.get_endpoint(), run_id, 1, 1, "127.0.0.1")
-    handler = get_rendezvous_handler(parameters)
+    handler = create_etcd_v2_handler(parameters)
     try:
         handler.next_rendezvous()
         text = etcd_server.get_client().read(f"{STATE_PREFIX}/{run_id}").value

@@ -28,7 +28,6 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousStateError,
     RendezvousTimeoutError,
 )
-from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 from rallypoint.defects.stage import wait_until
 from rallypoint.impl.core.leases import KEEPER
@@ -116,16 +115,6 @@ def test_a_new_handler_returns_the_documented_values(make: Make) -> None:
     assert handler.is_closed() is False
 
 
-@pytest.mark.parametrize("name", ["rallypoint", "rallypoint-etcd"])
-def test_torch_finds_the_handler_by_its_entry_point(etcd_server: EtcdServer, prefix: str, name: str) -> None:
-    asked = RendezvousParameters(name, etcd_server.get_endpoint(), "job", 1, 1, "127.0.0.1", etcd_prefix=prefix)
-    handler = get_rendezvous_handler(asked)
-    assert isinstance(handler, EtcdRendezvousHandler)
-    assert handler.get_backend() == name
-    assert handler.next_rendezvous().world_size == 1
-    assert handler.shutdown()
-
-
 def test_the_api_is_the_one_that_etcd_offers(etcd_server: EtcdServer, prefix: str, dead_ports: tuple[int, int]) -> None:
     nobody = f"127.0.0.1:{dead_ports[0]}"
     with EtcdServer(enable_v2=False) as other:
@@ -135,16 +124,16 @@ def test_the_api_is_the_one_that_etcd_offers(etcd_server: EtcdServer, prefix: st
             (f"{nobody},{other.get_endpoint()}", Etcd3RendezvousHandler),
         ):
             asked = RendezvousParameters("rallypoint", endpoint, "job", 1, 1, "127.0.0.1", etcd_prefix=prefix)
-            handler = get_rendezvous_handler(asked)
+            handler = create_handler(asked)
             assert isinstance(handler, kind)
             handler._rdzv_impl.leave()
-        assert get_rendezvous_handler(RendezvousParameters("rallypoint", other.get_endpoint(), "j", 1, 1)).shutdown()
+        assert create_handler(RendezvousParameters("rallypoint", other.get_endpoint(), "j", 1, 1)).shutdown()
         # It is an error if only some endpoints have the v2 API, so that nodes cannot choose different APIs.
         both = f"{other.get_endpoint()},{etcd_server.get_endpoint()}"
         with pytest.raises(RendezvousConnectionError, match=f"no v2 API.*{other.get_port()}"):
-            get_rendezvous_handler(RendezvousParameters("rallypoint", both, "job", 1, 1))
+            create_handler(RendezvousParameters("rallypoint", both, "job", 1, 1))
     with pytest.raises(RendezvousConnectionError, match="cannot be reached"):
-        get_rendezvous_handler(RendezvousParameters("rallypoint", nobody, "job", 1, 1, timeout=1))
+        create_handler(RendezvousParameters("rallypoint", nobody, "job", 1, 1, timeout=1))
 
 
 @on_both

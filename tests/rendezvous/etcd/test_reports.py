@@ -22,12 +22,12 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousInfo,
     RendezvousParameters,
 )
-from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.defects.stage import OURS, Attempt, Side, Stage
+from rallypoint.impl.dynamic_rendezvous import create_etcd_v2_handler
 from rallypoint.impl.etcd_options import TTLS
-from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler, create_rdzv_handler
+from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler, create_handler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.transport.etcd_http import EtcdHttp
 from rallypoint.testing.proxies.proxy import FaultProxy, ProxyFault
@@ -130,9 +130,9 @@ def test_only_keys_have_a_ttl_and_directories_never_do(
 
 
 @pytest.mark.covers("R53", "R54", "R55")
-@pytest.mark.parametrize("backend", ["rallypoint", "rallypoint-etcd", "rallypoint-etcd-v2"])
+@pytest.mark.parametrize("create", [create_handler, create_rdzv_handler, create_etcd_v2_handler])
 def test_the_local_address_is_published_as_it_was_given(
-    etcd_server: EtcdServer, prefix: str, backend: str, monkeypatch: pytest.MonkeyPatch
+    etcd_server: EtcdServer, prefix: str, create, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every handler publishes it byte for byte, and looks up no name of this host."""
     asked: list[object] = []
@@ -143,9 +143,9 @@ def test_the_local_address_is_published_as_it_was_given(
 
     monkeypatch.setattr(socket, "getfqdn", getfqdn)
     parameters = RendezvousParameters(
-        backend, etcd_server.get_endpoint(), prefix[6:], 1, 1, "127.0.0.2", last_call_timeout=1
+        "etcd", etcd_server.get_endpoint(), prefix[6:], 1, 1, "127.0.0.2", last_call_timeout=1
     )
-    handler = get_rendezvous_handler(parameters)
+    handler = create(parameters)
     assert published(handler) == "127.0.0.2"
     assert asked == []
     handler.shutdown()

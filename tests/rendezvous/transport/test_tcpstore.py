@@ -18,7 +18,8 @@ import torch.distributed as dist
 from rallypoint.impl.core.addresses import is_this_host
 from rallypoint.impl.transport import tcpstore
 from rallypoint.impl.transport.bell import Bell
-from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore, serve
+from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore
+from rallypoint.impl.transport.tcpstore_server import serve
 from rallypoint.testing.processes.network import PORT, isolated
 
 SHORT = timedelta(seconds=0.3)
@@ -147,7 +148,7 @@ def test_the_first_node_on_the_endpoints_machine_serves_the_store() -> None:
     assert not is_this_host("192.0.2.1")  # an address that no machine has
     first = serve(PORT)
     assert first is not None
-    script = f"from rallypoint.impl.transport.tcpstore import serve; print(serve({PORT}))"
+    script = f"from rallypoint.impl.transport.tcpstore_server import serve; print(serve({PORT}))"
     assert subprocess.check_output([sys.executable, "-c", script], text=True) == "None\n"
 
 

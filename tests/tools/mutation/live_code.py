@@ -33,6 +33,7 @@ TCPSTORE_FILES = (
     "dynamic/leader.py",
     "transport/bell.py",
     "transport/tcpstore.py",
+    "transport/tcpstore_server.py",
 )
 LOG_CALLS = ("logger.", "warnings.warn")
 ORDERS = {ast.Lt: "lt", ast.LtE: "le", ast.Gt: "gt", ast.GtE: "ge"}

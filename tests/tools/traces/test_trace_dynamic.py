@@ -16,7 +16,7 @@ from rallypoint.impl import dynamic_rendezvous
 from rallypoint.impl.dynamic.client import StateClient
 from rallypoint.impl.dynamic.trace import INDEXES_PER_STATE, Told
 from rallypoint.impl.etcd_rendezvous_backend import STATE_PREFIX
-from rallypoint.impl.transport.tcpstore import serve
+from rallypoint.impl.transport.tcpstore_server import serve
 from rallypoint.model.dynamic import batch, variants
 from rallypoint.model.dynamic.document import NOTHING
 from rallypoint.model.dynamic.store import Find, Swap, View

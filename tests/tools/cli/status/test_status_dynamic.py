@@ -25,6 +25,7 @@ from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.store.v2 import KeyValue
 from rallypoint.impl.transport import tcpstore
 from rallypoint.impl.transport.etcd_http import EtcdHttp
+from rallypoint.impl.transport.tcpstore_server import serve
 from rallypoint.testing.processes.network import ENDPOINT, PORT, isolated
 
 
@@ -116,7 +117,7 @@ def test_a_store_on_any_port_is_only_read_and_no_pickle_is_run(port, tmp_path):
         def __reduce__(self):
             return os.mkdir, (str(tmp_path / "ran"),)
 
-    server, at = tcpstore.serve(port), f"127.0.0.1:{port}"
+    server, at = serve(port), f"127.0.0.1:{port}"
     values = {
         "job": written(0),
         "new": dynamic.NO_STATE,
@@ -148,7 +149,7 @@ def test_a_store_that_cannot_list_its_keys(monkeypatch):
             line.receive("=q")
 
     monkeypatch.setattr(tcpstore.TcpStore, "list_keys", unknown)
-    server = tcpstore.serve(PORT)
+    server = serve(PORT)
     server.set(dynamic.STATE + "job", written(0))
     code, _, printed = said("status", ENDPOINT)
     assert (code, "give --run-id" in printed) == (2, True)
@@ -160,7 +161,7 @@ def test_a_store_that_cannot_list_its_keys(monkeypatch):
 @pytest.mark.ci
 @isolated(200)
 def test_doctor_checks_a_tcpstore():
-    server = tcpstore.serve(12345)
+    server = serve(12345)
     server.set(dynamic.STATE + "job", written(500))
     code, told, printed = said("doctor", "127.0.0.1:12345")
     assert code == 0
