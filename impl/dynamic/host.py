@@ -68,18 +68,22 @@ class TcpStoreBackend:
         return self._swap(b"", NO_STATE)
 
     def set_state(
-        self, state: bytes, token: bytes | None, bell: str | None = None, heartbeat: tuple[str, bytes] | None = None
+        self,
+        state: bytes,
+        token: bytes | None,
+        notify_key: str | None = None,
+        heartbeat: tuple[str, bytes] | None = None,
     ) -> tuple[bytes, bytes, bool] | None:
-        """The ``bell`` is rung by the same write to the socket, so that a writer does not die in between."""
-        found = self._swap(token or NO_STATE, b64encode(state), bell, heartbeat)
+        """Send the state and a pulse of ``notify_key`` together, so that a writer cannot die between the two."""
+        found = self._swap(token or NO_STATE, b64encode(state), notify_key, heartbeat)
         return found and (*found, found[0] == state)
 
     def _swap(
-        self, expected: bytes, desired: bytes, bell: str | None = None, heartbeat: tuple[str, bytes] | None = None
+        self, expected: bytes, desired: bytes, notify_key: str | None = None, heartbeat: tuple[str, bytes] | None = None
     ) -> tuple[bytes, bytes] | None:
         try:
             self._settle_offer()
-            text = self.connection.compare_set(self._key, expected, desired, pulse=bell, also_set=heartbeat)
+            text = self.connection.compare_set(self._key, expected, desired, pulse=notify_key, also_set=heartbeat)
             self.has_answered = True
             return None if text == NO_STATE else (b64decode(text), text)
         except DistNetworkError:

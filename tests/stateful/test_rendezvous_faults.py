@@ -202,7 +202,7 @@ def test_a_standby_does_not_flood_a_proxy_that_refuses_watches(monkeypatch):
         play_standby()
 
 
-def test_a_standby_does_not_flood_etcd_if_a_lost_state_has_left_the_bell_of_its_round():
+def test_a_standby_does_not_flood_etcd_if_a_lost_state_has_left_the_wake_up_key_of_its_round():
     def example(state):
         name = b64encode(b"torch.rendezvous.machine.0/rallypoint/over").decode()
         etcd_server = state.cluster.protocol.server

@@ -24,7 +24,7 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError, Rend
 
 from rallypoint.impl.agent.job.trace import JobTrace
 from rallypoint.impl.core.cleanup import discard_keys
-from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, ChangeBell, rendezvous_errors
+from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, ChangeNotifier, rendezvous_errors
 from rallypoint.model.agent.job import marks
 from rallypoint.model.agent.job.commands import Answer
 from rallypoint.model.agent.job.events import Event, Sent, Written
@@ -59,10 +59,10 @@ def decode_stored(kind: type[_T], text: bytes) -> _T:
 class JobStore:
     """Access to the keys of one job. All methods raise RendezvousConnectionError and RendezvousStateError."""
 
-    def __init__(self, store: Store, bell: ChangeBell | None = None, trace: JobTrace | None = None) -> None:
+    def __init__(self, store: Store, notifier: ChangeNotifier | None = None, trace: JobTrace | None = None) -> None:
         self._trace = trace
         self._record = Record()
-        self._bell = bell
+        self._notifier = notifier
         self._store: Any = store  # PyTorch's stubs do not admit bytes as values.
         self._record_text = b""
         self._ports_text = b""
@@ -82,24 +82,24 @@ class JobStore:
 
     def watch_record(self) -> None:
         """From now on, ``may_have_changed`` tells of every write of the record."""
-        if self._bell is not None:
+        if self._notifier is not None:
             with _connection_errors():
-                self._bell.listen()
+                self._notifier.listen()
 
     def may_have_changed(self) -> bool:
         """Return without a request whether the record has to be read again."""
-        return self._bell is None or self._bell.has_rung()
+        return self._notifier is None or self._notifier.is_notified()
 
     def change_descriptor(self) -> int | None:
         """Return a descriptor that becomes readable when ``may_have_changed`` has news, if there is one."""
-        return None if self._bell is None else self._bell.descriptor()
+        return None if self._notifier is None else self._notifier.descriptor()
 
     def await_change(self, seconds: float) -> None:
         """Return when the record may have changed, or after so many seconds."""
-        if self._bell is None:
+        if self._notifier is None:
             time.sleep(min(seconds, POLL_INTERVAL_S))
         else:
-            self._bell.has_rung(seconds)
+            self._notifier.is_notified(seconds)
 
     def replace_record(self, before: Record, record: Record) -> bool:
         """Write the record if it is still ``before``.
@@ -114,8 +114,8 @@ class JobStore:
             is_written = bool(self._store.compare_set(JOB_RECORD_KEY, self._record_text, text) == text)
             if is_written:
                 self.trace(Written(self._record, record))
-                if self._bell is not None:
-                    self._bell.ring()
+                if self._notifier is not None:
+                    self._notifier.notify()
         return is_written
 
     def update_record(self, change: Callable[[Record], Record]) -> Record:

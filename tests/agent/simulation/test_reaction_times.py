@@ -10,7 +10,7 @@ from rallypoint.model.agent.job import limits
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec
 
 pytestmark = pytest.mark.ci
-with_bell = pytest.mark.parametrize("backend", [C10D, ETCD3])
+with_notifier = pytest.mark.parametrize("backend", [C10D, ETCD3])
 REQUESTS_S = 0.04  # The requests between an event and the reaction to it take less than half a poll interval.
 PHASES = 7
 
@@ -36,7 +36,7 @@ def seconds_until_all_stop(backend, fault):
     return median(seconds)
 
 
-@with_bell
+@with_notifier
 def test_all_nodes_stop_their_workers_as_soon_as_one_has_failed(backend):
     assert seconds_until_all_stop(backend, Fault(FaultKind.FAIL_WORKER, "B")) < REQUESTS_S
 
@@ -46,12 +46,12 @@ def test_a_notification_connection_that_keeps_breaking_causes_no_flood_of_reques
         start(cluster, "ABC")
         before, send = cluster.requests, cluster.network.before_send
 
-        def break_bell_soon(connection):
+        def break_notifier_soon(connection):
             send(connection)
             if any(frame.f_code.co_name == "watch_record" for frame, _ in walk_stack(None)):
                 cluster.world.call_later(0.004, connection.reset)
 
-        cluster.network.before_send = break_bell_soon
+        cluster.network.before_send = break_notifier_soon
         cluster.inject(Fault(FaultKind.RESET, "B"))
         cluster.advance(5)
         assert 1 < (cluster.requests - before) / (5 / limits.MIN_POLL_INTERVAL_S) < 6

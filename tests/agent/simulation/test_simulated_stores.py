@@ -28,7 +28,7 @@ def assert_same(real, simulated):
 
 def use_tcpstore(module, host, port):
     store = module("rallypoint.impl.transport.tcpstore").TcpStore(host, port)
-    bell, draw = module("rallypoint.impl.transport.bell").Bell(store, "bell"), random.Random(1)
+    notifier, draw = module("rallypoint.impl.transport.notifier").KeyNotifier(store, "changed"), random.Random(1)
     calls = {
         "set": lambda key, other, old, new: store.set(key, new),
         "compare_set": lambda key, other, old, new: store.compare_set(key, old, new),
@@ -42,7 +42,7 @@ def use_tcpstore(module, host, port):
         "read_existing": lambda key, other, old, new: store.check([key]) and store.read_existing([key]),
         "wait": lambda key, other, old, new: store.wait([key], timedelta(milliseconds=2)),
         "num_keys": lambda *_: store.num_keys(),
-        "ring": lambda *_: (bell.listen(), bell.has_rung(), bell.ring(), bell.has_rung(30)),
+        "notify": lambda *_: (notifier.listen(), notifier.is_notified(), notifier.notify(), notifier.is_notified(30)),
     }
     for name in draw.choices(list(calls), k=REQUESTS):
         try:

@@ -43,14 +43,14 @@ def test_is_quiet_detects_a_notification_that_is_still_in_flight():
         cluster.start_node("host")
         cluster.advance(1)
 
-        def ring_and_ask():
+        def notify_and_ask():
             host, port = cluster.endpoint.split(":")
             store = cluster.program.module("rallypoint.impl.transport.tcpstore").TcpStore(host, int(port))
-            bell = cluster.program.module("rallypoint.impl.transport.bell").Bell(store, "bell")
-            bell.listen()
-            was_quiet = bell.is_quiet()
+            notifier = cluster.program.module("rallypoint.impl.transport.notifier").KeyNotifier(store, "changed")
+            notifier.listen()
+            was_quiet = notifier.is_quiet()
             cluster.network.listeners[host, int(port)].connections[-1].next_delay = 1
-            bell.ring()
-            return was_quiet, bell.has_rung(), bell.is_quiet(), bell.has_rung()
+            notifier.notify()
+            return was_quiet, notifier.is_notified(), notifier.is_quiet(), notifier.is_notified()
 
-        assert cluster.call(ring_and_ask) == (True, False, False, True)
+        assert cluster.call(notify_and_ask) == (True, False, False, True)

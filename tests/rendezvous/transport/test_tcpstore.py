@@ -17,9 +17,9 @@ import torch.distributed as dist
 
 from rallypoint.impl.core.addresses import is_this_host
 from rallypoint.impl.transport import tcpstore
-from rallypoint.impl.transport.bell import Bell
 from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore
 from rallypoint.impl.transport.tcpstore_server import serve
+from rallypoint.impl.transport.notifier import KeyNotifier
 from rallypoint.testing.processes.network import PORT, isolated
 
 SHORT = timedelta(seconds=0.3)
@@ -181,19 +181,23 @@ def test_what_the_server_would_drop_is_refused(key, value):
 def test_each_listen_gets_one_notification(libuv: bool) -> None:
     server = dist.TCPStore("127.0.0.1", PORT, is_master=True, wait_for_workers=False, use_libuv=libuv)
     store = TcpStore("127.0.0.1", PORT)
-    bell = Bell(store, "bell")
-    assert bell.has_rung()
-    for ring in (bell.ring, lambda: store.compare_set("k", "", "v", pulse="bell"), lambda: store.set("bell", "")):
-        bell.listen()
-        assert bell.is_quiet()
-        assert not bell.has_rung(0.05)
-        ring()
-        assert bell.has_rung(30)
-        assert not bell.is_quiet()
-        assert bell.has_rung()
-    bell.listen()  # It finds the key that was left behind, and deletes it.
-    bell.listen()
-    assert not bell.has_rung(0.05)
+    notifier = KeyNotifier(store, "changed")
+    assert notifier.is_notified()
+    for notify in (
+        notifier.notify,
+        lambda: store.compare_set("k", "", "v", pulse="changed"),
+        lambda: store.set("changed", ""),
+    ):
+        notifier.listen()
+        assert notifier.is_quiet()
+        assert not notifier.is_notified(0.05)
+        notify()
+        assert notifier.is_notified(30)
+        assert not notifier.is_quiet()
+        assert notifier.is_notified()
+    notifier.listen()  # It finds the key that was left behind, and deletes it.
+    notifier.listen()
+    assert not notifier.is_notified(0.05)
     assert (store.set_and_read("a", "1", "k"), store.set_and_read("b", "2", "absent")) == (b"v", b"")
     store.add_to_each("bc", 5)
     assert store.read_existing("abc") == [b"1", b"7", b"5"]
@@ -207,4 +211,4 @@ def test_each_listen_gets_one_notification(libuv: bool) -> None:
     assert store.multi_get(many) == [key.encode() for key in many]
     assert store.read_many(["count", "c"]) == [None, b"5"]
     del server
-    assert bell.has_rung(30)
+    assert notifier.is_notified(30)

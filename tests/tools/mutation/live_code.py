@@ -31,7 +31,7 @@ TCPSTORE_FILES = (
     "dynamic/batch.py",
     "dynamic/host.py",
     "dynamic/leader.py",
-    "transport/bell.py",
+    "transport/notifier.py",
     "transport/tcpstore.py",
     "transport/tcpstore_server.py",
 )

@@ -1,4 +1,4 @@
-"""Tells of the changes of one key by a watch, without any traffic while there is none."""
+"""Notifies a reader when one key of etcd changes, and causes no traffic while the key stays the same."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from rallypoint.model.errors import UnusableError
 MAX_WATCH_AGE_S = 120.0  # A proxy may forget a quiet connection without ending it.
 
 
-class WatchBell:
-    """A ``ChangeBell`` on a watch of etcd.
+class WatchNotifier:
+    """A ``ChangeNotifier`` on a watch of etcd.
 
     While no watch runs, it always reports a change, so that its listener polls.
     """
@@ -33,7 +33,7 @@ class WatchBell:
             self._start_watch()
         self._known_revision = 0 if self._watch is None else self._watch.revision
 
-    def has_rung(self, timeout: float = 0.0) -> bool:
+    def is_notified(self, timeout: float = 0.0) -> bool:
         deadline = time.monotonic() + timeout
         watch = self._running_watch()
         while watch is not None and watch.revision == self._known_revision and time.monotonic() < deadline:
@@ -45,8 +45,8 @@ class WatchBell:
     def descriptor(self) -> int | None:
         return None if self._watch is None else self._watch.fileno()
 
-    def ring(self) -> None:
-        """Do nothing, because etcd tells of every write."""
+    def notify(self) -> None:
+        """Do nothing, because etcd itself reports every write to the watches."""
 
     def close(self) -> None:
         """End the watch. The object stays usable."""
