@@ -53,7 +53,7 @@ class Batcher:
 
         Raises Unavailable. The next call then keeps the node's place on the list, because the store may only be slow.
         """
-        if not batch.may_batch(worker) or self._client.has_legacy_nodes:
+        if not batch.may_batch(worker) or self._client.has_pytorch_nodes:
             return
         stage = batch.list_name(self._rules, worker)
         names, count = f"{self._prefix}/{stage}/names", f"{self._prefix}/{stage}/count"
@@ -117,7 +117,7 @@ class Batcher:
         marked = (line.removeprefix(NEWCOMER) for line in listed if line.startswith(NEWCOMER))
         newcomers = {worker.id, *filter(is_follower_name, marked)}
         view: object = self._client.read_view()  # A write that is refused for old heartbeats would wake all nodes.
-        while isinstance(view, View) and not self._client.has_legacy_nodes:
+        while isinstance(view, View) and not self._client.has_pytorch_nodes:
             now, worker = view.document, machine.step(self._rules, worker, view)
             if worker.seen is None or batch.list_name(self._rules, worker) != stage:
                 break

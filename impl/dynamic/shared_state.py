@@ -38,7 +38,7 @@ class SharedState:
     index: int
     names: frozenset[str]
     """The nodes that have a heartbeat."""
-    legacy_nodes: frozenset[str]
+    pytorch_nodes: frozenset[str]
 
     def __init__(
         self, text: bytes | None, parsed: _RendezvousState | None = None, before: SharedState | None = None
@@ -46,7 +46,7 @@ class SharedState:
         self.text = text
         self._pickle, self._summary = _split(text)
         self._parsed = parsed
-        self.legacy_nodes = frozenset()
+        self.pytorch_nodes = frozenset()
         if before is not None and self._summary and self._summary == before._summary:
             self.document, self.index, self.names = before.document, before.index, before.names
             return
@@ -55,7 +55,7 @@ class SharedState:
         else:
             state = self.parsed
             self.document, self.index = wire.document_of(state), wire.index_of(state)
-            self.legacy_nodes = wire.legacy_nodes(state)
+            self.pytorch_nodes = wire.pytorch_nodes(state)
         self.names = frozenset(self.document.beating)
 
     @property
@@ -73,10 +73,10 @@ class SharedState:
 
 
 def dump_with_summary(state: _RendezvousState) -> bytes:
-    """Return the value to store. It has no summary while legacy nodes take part, as all read the pickle then."""
+    """Return the value to store. It has no summary beside PyTorch's nodes, as all read the pickle then."""
     text, document, index = wire.dump_state(state), wire.document_of(state), wire.index_of(state)
     summary = _encode(document, index)
-    if wire.legacy_nodes(state) or _decode(summary) != (document, index):  # Its form has one place for each name.
+    if wire.pytorch_nodes(state) or _decode(summary) != (document, index):  # Its form has one place for each name.
         return text
     return text + summary + len(summary).to_bytes(LENGTH_BYTES, "big") + END_OF_SUMMARY
 

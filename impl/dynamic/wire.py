@@ -51,8 +51,8 @@ def is_follower_name(text: str) -> bool:
         return False
 
 
-def legacy_nodes(state: _RendezvousState) -> frozenset[str]:
-    """Return the nodes whose only heartbeat is the one in the state."""
+def pytorch_nodes(state: _RendezvousState) -> frozenset[str]:
+    """Return the nodes that follow PyTorch's rules: their only heartbeat is the one in the state."""
     return frozenset(name_of(node) for node in state.last_heartbeats if node.local_id < FIRST_FOLLOWER_ID)
 
 

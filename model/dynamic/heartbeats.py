@@ -31,8 +31,8 @@ class Snapshot(Protocol):
         """The nodes that have a heartbeat."""
 
     @property
-    def legacy_nodes(self) -> frozenset[str]:
-        """The nodes that know of no leader, such as PyTorch's."""
+    def pytorch_nodes(self) -> frozenset[str]:
+        """The nodes that run PyTorch's handler, and so know of no leader."""
 
     @property
     def heartbeats(self) -> Mapping[str, datetime]:

@@ -1,8 +1,8 @@
 """Heartbeats on a TCPStore, arranged so that an idle run costs each node the same at any size.
 
 Every node writes its heartbeat into a key of its own, once per *tick*. One node, the *leader*, reads them all, and the
-others read only the leader's lease. The leader also copies the heartbeats into the shared state. That is where *legacy*
-nodes look for them, which are those of PyTorch. A node reads the shared state when it is notified of a change.
+others read only the leader's lease. The leader also copies the heartbeats into the shared state. PyTorch's nodes look
+for them there. A node reads the shared state when it is notified of a change.
 
 Each reply in a tick changes the node's ``Role``:
 
@@ -104,24 +104,24 @@ class Role(NamedTuple):
 def can_follow(node: str, state: Snapshot) -> bool:
     """Return whether this node can leave the heartbeats in the shared state to the leader, and wait to be notified.
 
-    It cannot beside a legacy node, which notifies nobody of its writes. Nor can it before the shared state lists it,
-    because the run may have no leader yet.
+    It cannot beside a node of PyTorch, which notifies nobody of its writes. Nor can it before the shared state lists
+    it, because the run may have no leader yet.
     """
-    return not state.legacy_nodes and node in state.names
+    return not state.pytorch_nodes and node in state.names
 
 
 def should_read(role: Role, state: Snapshot, now: float, *, is_poll_due: bool, is_notified: bool) -> bool:
     """Return whether a node that wants a recent view must read the shared state."""
     if now < role.paused_until:
-        return role.must_read or (is_poll_due and bool(state.legacy_nodes))
+        return role.must_read or (is_poll_due and bool(state.pytorch_nodes))
     return role.must_read or is_poll_due or is_notified or role.is_behind
 
 
 def may_skip_read(role: Role, state: Snapshot, since_contact: float) -> bool:
     """Return whether a follower may ask the store for notifications, instead of reading the shared state again.
 
-    A legacy node that has just come notifies nobody, and the leader does so for it within a few ticks. It can remove
-    only a node that has been out of contact, so such a node reads.
+    A node of PyTorch that has just come notifies nobody, and the leader does so for it within a few ticks. The
+    newcomer can remove only a node that has been out of contact, so such a node reads.
     """
     is_in_step = not (role.must_read or role.is_behind or was_out_of_contact(since_contact, role.ttl))
     return is_in_step and len(state.names) >= LARGE_STATE_NODES
@@ -239,7 +239,10 @@ def silent_nodes(heard: Mapping[str, Heard], now: float, ttl: float, last_return
 
 
 def is_copy_due(role: Role, now: float, *, follows: bool) -> bool:
-    """Return whether the leader must copy the heartbeats into the shared state. Legacy nodes need that in each tick."""
+    """Return whether the leader must copy the heartbeats into the shared state.
+
+    PyTorch's nodes need a copy in each tick.
+    """
     return (now - role.copied_at) / role.tick > (TICKS_PER_COPY if follows else 1) - 0.5  # A tick may come early.
 
 

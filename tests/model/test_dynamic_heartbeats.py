@@ -20,7 +20,7 @@ A = Role("a", TTL, TICK)
 
 class State(NamedTuple):
     heartbeats: dict
-    legacy_nodes: frozenset = frozenset()
+    pytorch_nodes: frozenset = frozenset()
 
     @property
     def names(self):
@@ -156,9 +156,9 @@ FOLLOWER = tick(A, START - 100, LeaderLease("b"))._replace(ticked_at=START, leas
 """It has been in contact for long, and has read the last renewal of the leader "b" at START."""
 
 
-@pytest.mark.parametrize(("node", "legacy", "follows"), [("a", "", True), ("a", "b", False), ("c", "", False)])
-def test_only_a_listed_node_of_a_run_without_legacy_nodes_follows_the_leader(node, legacy, follows):
-    assert leader.can_follow(node, AB._replace(legacy_nodes=frozenset(legacy))) == follows
+@pytest.mark.parametrize(("node", "pytorch", "follows"), [("a", "", True), ("a", "b", False), ("c", "", False)])
+def test_only_a_listed_node_of_a_run_without_pytorch_nodes_follows_the_leader(node, pytorch, follows):
+    assert leader.can_follow(node, AB._replace(pytorch_nodes=frozenset(pytorch))) == follows
 
 
 @pytest.mark.parametrize(
@@ -233,7 +233,7 @@ def test_a_lost_node_that_has_left_or_joined_again_is_forgotten():
 
 
 @pytest.mark.parametrize(("follows", "interval"), [(True, leader.TICKS_PER_COPY), (False, 1)])
-def test_heartbeats_are_copied_at_their_interval_and_in_each_tick_for_legacy_nodes(follows, interval):
+def test_heartbeats_are_copied_at_their_interval_and_in_each_tick_for_pytorch_nodes(follows, interval):
     """A tick may come slightly early or late."""
     role = leader.note_copy(A, 0, is_written=True)
     assert leader.is_copy_due(role, (interval - 0.1) * TICK, follows=follows)
@@ -278,7 +278,7 @@ def test_reads_are_paced_by_the_size_of_the_run_and_the_speed_of_the_store():
     assert not heartbeats.was_out_of_contact(pause(LARGE, 100), TTL)
 
 
-@pytest.mark.parametrize(("now", "legacy", "reads"), [(1, "", False), (1, "b", True), (TTL, "", True)])
-def test_only_a_legacy_node_makes_the_others_read_during_their_pause(now, legacy, reads):
-    role, state = leader.note_read(A, AB, -1, 0), AB._replace(legacy_nodes=frozenset(legacy))
+@pytest.mark.parametrize(("now", "pytorch", "reads"), [(1, "", False), (1, "b", True), (TTL, "", True)])
+def test_only_a_pytorch_node_makes_the_others_read_during_their_pause(now, pytorch, reads):
+    role, state = leader.note_read(A, AB, -1, 0), AB._replace(pytorch_nodes=frozenset(pytorch))
     assert leader.should_read(role, state, now, is_poll_due=True, is_notified=True) == reads

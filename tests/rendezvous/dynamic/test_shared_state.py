@@ -74,7 +74,7 @@ def test_new_heartbeats_leave_the_same_document():
         ROUND._replace(beating=NAMES[:1]),
         ROUND._replace(waiting=NAMES[:1]),
     ],
-    ids=["a legacy node", "a node without a heartbeat", "a node in two places"],
+    ids=["a node of PyTorch", "a node without a heartbeat", "a node in two places"],
 )
 def test_some_states_get_no_summary(document):
     text = dump_with_summary(state := state_of(document))
