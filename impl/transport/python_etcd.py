@@ -1,10 +1,10 @@
 """Takes over the settings of python-etcd's ``etcd.Client``, and warns of those that cannot be obeyed.
 
 The client's addresses, certificates, user, ``version_prefix``, ``allow_reconnect`` and ``use_proxies`` are obeyed.
-With ``allow_reconnect``, python-etcd mixes the advertised addresses into the given ones. So unless ``use_proxies``
-keeps them out, each of them counts as one that the user has not named (see ``etcd_members.py``).
-python-etcd replaces ``expected_cluster_id`` with the id in each reply, so only an unused client has the user's own.
-If that cluster is replaced after it has served, one request fails.
+With ``allow_reconnect`` and without ``use_proxies``, python-etcd mixes the advertised addresses into the given ones.
+Each of these addresses then counts as one that the user has not named (see ``etcd_members.py``).
+python-etcd replaces ``expected_cluster_id`` with the id in each reply, so only an unused client has the user's value.
+If the expected cluster has answered and is then replaced, one request fails.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ KNOWN_POOL_OPTIONS = {"ca_certs", "cert_file", "key_file", "cert_reqs", "maxsize
 
 
 def access_of_client(client: Any) -> Access:
-    """Return the client's settings. The address in use comes first. Raises AttributeError for any other object."""
+    """Return the client's settings, with its current address first. Raises AttributeError for any other object."""
     first, *others = map(urlsplit, (client.base_uri, *client._machines_cache))
     addresses = [first, *(other for other in others if other.scheme == first.scheme)]
     pool = client.http.connection_pool_kw
@@ -61,15 +61,16 @@ def _uses_other_members(client: Any) -> bool:
 
 
 def _given_cluster_id(client: Any) -> str:
-    """Return the ``expected_cluster_id`` of a client that has not been used, and else nothing.
+    """Return the ``expected_cluster_id`` that the user has given, or an empty text if the client has been used.
 
     python-etcd overwrites that attribute at each reply, so in a used client it only says which etcd has answered last.
-    The exception is the request for the members, which the constructor makes.
+    A request for the members, which the client's constructor may send, leaves the attribute as it is.
     """
     cluster_id = _text_setting(client, "expected_cluster_id", "")
     if not cluster_id or not hasattr(client.http, "connection_from_url"):  # A replaced pool may have been used.
         return ""
-    is_used = client.http.connection_from_url(client.base_uri).num_requests > _uses_other_members(client)
+    constructor_requests = 1 if _uses_other_members(client) else 0
+    is_used = client.http.connection_from_url(client.base_uri).num_requests > constructor_requests
     return "" if is_used else cluster_id
 
 
@@ -79,7 +80,10 @@ def _text_setting(client: Any, name: str, default: str) -> str:
 
 
 def _is_overridden(client: Any, name: str) -> bool:
-    """Has a subclass or a patch replaced this method? A wrapper copies ``__module__``, but has other globals."""
+    """Return whether a subclass or a patch has replaced this method.
+
+    A wrapper copies the method's ``__module__``, so only its globals show where it was defined.
+    """
     if (method := inspect.getattr_static(client, name, None)) is None:
         return False
     function = method.fget if isinstance(method, property) else getattr(method, "__func__", method)

@@ -71,19 +71,27 @@ def send(chain: Chain, snapshot: Snapshot, values: Mapping[str, Any], state: Sta
 class Receiver:
     """Receives a state from the chain.
 
-    Create it before the chain connects, because the script's ``state_dict`` may take long.
+    Create it before the chain connects, because the script's ``state_dict`` may take long. Then call
+    ``receive_header``, ``receive_tensors`` and ``unpack``, in this order.
     """
 
     def __init__(self, chain: Chain, state: State, names: Collection[str]) -> None:
         self._chain = chain
         own = list_tensors({name: state.read(name) for name in names if name not in state.loaders})
         self._own = {path: own[path].detach() for path in state.find_overwritable(own)}
-        self._tensors: list[torch.Tensor] = []
+        self._pickled = b""
+        """The entries without their tensors, from the header."""
+        self._items: list[_Item] = []
+        """The header's description of each tensor."""
         self._overwritten: dict[Path, torch.Tensor] = {}
         """The tensors of this worker's state that take the new values."""
+        self._tensors: list[torch.Tensor] = []
+        """The received tensors, in the order of the items."""
+        self._is_in_place = False
+        """Whether the tensors were received at their final places, so that ``unpack`` need not move them."""
 
     def receive_header(self) -> int:
-        """Return how many bytes follow."""
+        """Receive the header, pass it on to the next rank, and return how many bytes of tensors follow."""
         self._chain.pass_on(length := memoryview(bytearray(LENGTH_BYTES)))
         self._chain.pass_on(header := memoryview(bytearray(int.from_bytes(length, "big"))))
         self._pickled, items = pickle.loads(header)

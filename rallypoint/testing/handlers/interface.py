@@ -14,7 +14,7 @@ from rallypoint.testing.schedule import Ask, AwaitKey, AwaitTimeout, End, Ending
 
 SHORT_WAIT_S = 3.0
 HEAD_START_S = 0.05
-"""A second thread has begun its call within this time, unless it is a real one."""
+"""The time that a second thread gets to begin its call. A simulated thread never needs more, but a real one may."""
 
 
 class Interface:
@@ -41,7 +41,7 @@ class Interface:
         self._cluster.hold_all()
 
     def idle(self, seconds: float) -> None:
-        """Let time pass in a whole round, and then ask each node how many wait."""
+        """Let time pass in a whole round, and then call ``num_nodes_waiting`` on its members and on our other nodes."""
         cluster = self._cluster
         self._outlast_faults()
         members = cluster.read_whole_round()
@@ -62,7 +62,10 @@ class Interface:
         cluster.hold_all()
 
     def let_closed_run_expire(self) -> bool:
-        """Wait for ``closed_ttl``, or the dynamic protocol's ``ttl``. Only the simulator has time for the latter."""
+        """Kill the nodes of a closed run, wait until the run expires, and return whether there was such a run.
+
+        A run expires after ``closed_ttl``, or after the dynamic protocol's ``ttl``, which only the simulator can await.
+        """
         cluster, history, protocol = self._cluster, self._history, self._cluster.protocol
         ttl_s = protocol.closed_for_s if cluster.is_simulated else protocol.closed_ttl_s
         if cluster.read_store().status != CLOSED or ttl_s == math.inf:
@@ -81,7 +84,7 @@ class Interface:
         return True
 
     def _outlast_faults(self) -> None:
-        """Lose no more replies, and wait until each recent fault has either cost its node the lease, or is over."""
+        """Stop losing replies, and wait until each node has recovered from its recent faults or has lost its lease."""
         cluster = self._cluster
         for node in cluster.living:
             node.gate.reply_plan.faults.clear()
@@ -95,7 +98,7 @@ class Interface:
         cluster = self._cluster
         cluster.counts["questions"] += 1
         cluster.call(node, "describe")
-        if node.is_ours or not node.call:  # PyTorch's handlers are for one thread.
+        if node.is_ours or not node.call:  # PyTorch's handlers allow only one call at a time.
             self._poll(node, Method.IS_CLOSED)
         if node.is_ours:
             self._poll(node, Method.COUNT_WAITING)
@@ -108,7 +111,11 @@ class Interface:
         return self._cluster.begin(node, "await_key", f"key {number}", uses_clone, seconds, thread=CallingThread.WORKER)
 
     def _end_wait_for_key(self, node: HandlerNode) -> None:
-        """If the node's round is whole, set the key that it waits for. If it is replaced or has failed, waits end."""
+        """Check that the node's wait for a key ends.
+
+        If the node's round is whole, a member sets the key. If the round was replaced or the job has failed, the wait
+        must end by itself.
+        """
         cluster, wait = self._cluster, node.running_in(CallingThread.WORKER)
         members, has_failed = cluster.read_whole_round(), self._history.store.outcome == "failed"
         if not (node.member and (members or has_failed)) or (wait and wait.member is not node.member):
@@ -126,7 +133,7 @@ class Interface:
             while node.call and cluster.now < began_at + cluster.patience_s:
                 if (end := cluster.call(node, "interrupt")) and end.outcome:
                     break
-                cluster.wait_until(lambda: node.request or not node.call, POLL_S)  # It is still creating its handler.
+                cluster.wait_until(lambda: node.request or not node.call, POLL_S)  # The node is creating its handler.
             cluster.await_end(node.join)
             cluster.counts["departures"] += node.member is None
         if node.is_ready and node.member:
@@ -143,7 +150,7 @@ class Interface:
         cluster = self._cluster
         if how in (Ending.LEAVE, Ending.SHUTDOWN) and self._end_join(node, how):
             return
-        if node.call:  # The other methods are not for a second thread.
+        if node.call:  # Only leave and shutdown are called beside a join, so end the join first.
             self._leave(node)
         if node.call or (not node.is_ours and how in (Ending.LEAVE, Ending.SUCCEEDED, Ending.FAILED)):
             return
@@ -160,9 +167,9 @@ class Interface:
                     self._poll(member, question)
 
     def _end_join(self, node: HandlerNode, how: Ending) -> bool:
-        """Let a second thread end the node's join, and return whether there was one.
+        """Let a second thread end the node's join, and return whether the node was joining.
 
-        A real node is asked only if it cannot get a rank before its second thread acts.
+        A real thread can be late, so on a real cluster this happens only while a whole round keeps the node waiting.
         """
         cluster = self._cluster
         if not (node.is_ours and node.call == Method.JOIN and (cluster.is_simulated or cluster.read_whole_round())):

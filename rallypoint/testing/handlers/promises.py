@@ -1,13 +1,18 @@
-"""Everything that the property test demands of bare handlers.
+"""Everything that the property test demands of handlers that run without an agent.
 
-A promise is a function of the history and of its latest event. It is called for each event of the type that its second
-argument names, and yields its demands: whether each is met, and what was expected. Its decorator gives the invariant
-under which a violation is reported, and its clauses in spec/clauses.toml. The report adds the event, unless the text
-has its own ", but". No promise calls the model, except through ``Compared``, so they also find a bug that the model and
-the live code share. ``is_ours`` limits a demand to our handler.
+A promise is a function of the history and of its latest event. The checker calls it for each event of the type that its
+second argument names. The promise yields pairs of a condition and a text that says what was expected. Its decorator
+names the invariant under which a violation is reported, and the clauses in spec/clauses.toml that the promise checks.
 
-``events.py`` explains the events, and ``expectations.py`` the cases of the manual. ``interface.py`` chooses when to
-look, which gives events such as ``Awaited``. Fixed scripts in tests/support/time_limits.py try the time limits.
+A false condition is reported as "expected TEXT, but EVENT". A text that contains ", but " already says what has
+happened, so it is reported as "expected TEXT".
+
+Only the promise about the event ``Compared`` depends on the model, so the others also find a bug that the model and the
+live code share. A condition behind ``is_ours`` applies only to rallypoint's handler.
+
+``events.py`` explains the events, and ``expectations.py`` says what the manual expects in each case. ``interface.py``
+calls the handlers' methods, and decides when the test waits for a result, which records an event such as ``Awaited``.
+Fixed scripts in tests/support/time_limits.py try the time limits.
 ``checker.py`` has the two exceptions for nodes that run PyTorch's handler. The promises of the store and the backend
 are in tests/support/call_promises.py: ``calls_are_linearizable``, ``calls_survive_their_faults``,
 ``calls_keep_their_timeouts``, ``calls_end_promptly``, ``timeouts_raise_the_documented_error``, ``calls_do_not_flood``.
@@ -90,7 +95,7 @@ def all_members_get_the_address_of_rank_0(history: History, join: on.Joined) -> 
 def rounds_count_up(history: History, join: on.Joined) -> Demands:
     """A node's rounds count up, until the run is closed or the store loses it."""
     *earlier, _ = history.of(on.Joined, join.node)
-    if earlier and join.node.is_foreign:  # The test knows its rounds only by their stores.
+    if earlier and join.node.is_foreign:  # The test tells a foreign handler's rounds apart only by their stores.
         yield join.round > earlier[-1].round, f"a new round with a new store, but {join}, after {earlier[-1].round}"
     elif earlier and join.node.is_ours and not (history.of(on.StateLost) or history.closed_rounds):
         yield join.round > earlier[-1].round, f"a later round than {earlier[-1].round}"
@@ -368,14 +373,14 @@ def the_job_recovers(history: History, settled: on.Settled) -> Demands:
     """After the faults, the living nodes complete a round and renew their leases. In a closed run, all calls end."""
     store, nodes = history.store, settled.nodes
     members, goal = history.members_of(store.round), "the job to recover, but"
-    if store.status == CLOSED:  # PyTorch's handler cannot notice that while it awaits the address of rank 0.
+    if store.status == CLOSED:  # PyTorch's handler misses the closing while it awaits the address of rank 0.
         yield not any(it.call and (it.is_ours or not it.turn.long_poll) for it in nodes), f"{goal} a call has not ended"
         return
     yield store.status == FINAL and members, f"{goal} no round is final and has members"
     yield store.round in history.gathered_rounds, f"{goal} the members have not formed a group"
     is_whole = len(members) == store.live_members == len(history.joins_of(store.round))
     yield is_whole, f"{goal} {len(members)} members live, and {store.live_members} have their leases"
-    if float(history.protocol.conf["last_call_timeout"]):  # Without one, MIN nodes can leave the others out forever.
+    if float(history.protocol.conf["last_call_timeout"]):  # Without a last call, MIN nodes can keep others out.
         yield len(members) >= min(len(nodes), history.job.max_nodes), f"{goal} only {len(members)} nodes are members"
     if settled.had_time_to_renew:
         yield all(node.keeps_renewing for node in members if node.is_ours), f"{goal} a lease is not renewed"
@@ -418,7 +423,7 @@ def no_number_is_published_twice(history: History, write: on.Wrote) -> Demands:
 @promise("JoinOnce", "H-ONCE", corrupts=True)
 def no_node_has_two_places(history: History, write: on.Wrote) -> Demands:
     """No node has two places in a round."""
-    if write.purpose == "join" and write.node.is_ours:  # Our leader admits others, and records whose each place is.
+    if write.purpose == "join" and write.node.is_ours:  # Our leader admits others, and records each place's owner.
         owners = write.document.get("owners", {}).values()
         yield len(set(owners)) == len(owners), "one place for each node"
     elif write.purpose == "join" and write.node.join:
