@@ -241,9 +241,9 @@ class StoreRuns(Runs):
             return store.read(JOB_KEY.format(run_id, key))
 
     def replace_job_record(self, run_id: str, before: bytes, after: bytes) -> bool:
-        record, bell = JOB_KEY.format(run_id, "record"), JOB_KEY.format(run_id, "changed")
+        record, changed = JOB_KEY.format(run_id, "record"), JOB_KEY.format(run_id, "changed")
         with self._connection() as store:
-            return store.compare_set(record, before, after, pulse=bell) == after
+            return store.compare_set(record, before, after, pulse=changed) == after
 
     def report(self, run_id: str) -> Report | None:
         with self._connection() as store:

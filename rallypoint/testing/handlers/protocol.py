@@ -20,6 +20,13 @@ from rallypoint.testing.proxies.proxy import Exchange
 from rallypoint.testing.traces.files import Source
 from rallypoint.testing.traces.record import History
 
+FACTORIES = {
+    "rallypoint-etcd": ("etcd_rendezvous", "create_rdzv_handler"),
+    "rallypoint-etcd3": ("etcd_rendezvous", "create_etcd3_handler"),
+    "rallypoint-etcd-v2": ("dynamic_rendezvous", "create_etcd_v2_handler"),
+    "rallypoint-c10d": ("dynamic_rendezvous", "create_c10d_handler"),
+}
+"""The module of ``impl/`` and the function that create the handler of each backend."""
 Importer: TypeAlias = Callable[[str], Any]
 """Returns a module by its name. A simulated node gets the simulation's copy."""
 OnRound: TypeAlias = Callable[[Any], Any]
@@ -98,7 +105,8 @@ class HandlerProtocol(ABC):
 
     @classmethod
     def create_handler(cls, parameters: RendezvousParameters, module: Importer) -> Any:
-        return getattr(module("rallypoint.impl.agent.torchrun"), parameters.backend.replace("-", "_"))()(parameters)
+        name, function = FACTORIES[parameters.backend]
+        return getattr(module(f"rallypoint.impl.{name}"), function)(parameters)
 
     @classmethod
     def create_pytorch_handler(cls, parameters: RendezvousParameters, module: Importer, on_round: OnRound) -> Any:

@@ -17,9 +17,9 @@ import torch.distributed as dist
 
 from rallypoint.impl.core.addresses import is_this_host
 from rallypoint.impl.transport import tcpstore
+from rallypoint.impl.transport.notifier import KeyNotifier
 from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore
 from rallypoint.impl.transport.tcpstore_server import serve
-from rallypoint.impl.transport.notifier import KeyNotifier
 from rallypoint.testing.processes.network import PORT, isolated
 
 SHORT = timedelta(seconds=0.3)

@@ -52,7 +52,7 @@ def test_every_module_can_be_imported(copy):
     ("command", "said"),
     [
         ("tlc MCMeeting", "holds"),
-        ("prove meeting", "proved"),
+        ("prove meeting", "holds"),
         ("explore lost-reply-upstream", "violated"),
         ("review", " 0 names not found"),
         ("trace tests/tools/traces/two_releases", "1 holds"),
@@ -65,7 +65,7 @@ def test_the_commands_work(copy, command, said):
 @pytest.mark.parametrize(
     "selection",
     [
-        pytest.param(["--simulated=2", "-k", "api_is_the_one or test_simulated[rallypoint-etcd3]"], id="a sample"),
+        pytest.param(["-k", "api_is_the_one or test_simulated_time_limit[last_call-"], id="a sample"),
         pytest.param([], id="all", marks=pytest.mark.slow),
     ],
 )
