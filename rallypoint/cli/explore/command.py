@@ -48,7 +48,7 @@ SAMPLED = "not seen to fail = no state on these walks broke it; other states wer
     "--serve",
     is_flag=True,
     help="Print the address of a page on which you choose each step by hand. "
-    "Needs one CONFIG of a rendezvous, the store or the register.",
+    "Needs one CONFIG, such as lost-reply-upstream. The page lists the others.",
 )
 @json_option
 def command(

@@ -2,7 +2,7 @@
 
 The server keeps no state, because each request names the configuration and the whole path. It listens only on the
 loopback address. Other sites may link to the page, but can ask for nothing else. It ends on Ctrl-C, or after an hour
-without a request. The page is in ``pages/``, and ``walker.py`` describes the runs.
+without a request. The page is in ``pages/``, ``walker.py`` describes the runs, and ``guide.py`` finds some.
 """
 
 from __future__ import annotations
@@ -11,16 +11,17 @@ import json
 import sys
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 from urllib.parse import parse_qs, urlencode
 
 import click
 
+from rallypoint.cli.explore import guide
 from rallypoint.cli.explore.walker import Walker
 from rallypoint.model.errors import UnusableError
 from rallypoint.spec.sequence import STYLE
@@ -38,6 +39,13 @@ HEADERS = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-store",
+}
+
+View: TypeAlias = Callable[[Walker, Sequence[str]], dict[str, Any]]
+_VIEWS: Mapping[str, View] = {
+    "/state": Walker.look,
+    "/violation": guide.show_violation,
+    "/ours": guide.show_ours,
 }
 
 
@@ -69,6 +77,7 @@ class Server(ThreadingHTTPServer):
             "/explore.js": ("text/javascript", (PAGES / "explore.js").read_text(encoding="utf-8")),
             "/style.css": ("text/css", style),
             "/drawing.css": ("text/css", STYLE),
+            "/configurations": ("application/json", json.dumps(guide.list_configurations())),
         }
 
     def server_bind(self) -> None:
@@ -110,8 +119,8 @@ class _Handler(BaseHTTPRequestHandler):
             self._respond(HTTPStatus.FORBIDDEN, "text/plain", "only for the page on this machine")
         elif place == "/" and "model" not in query:
             self._respond(HTTPStatus.FOUND, "text/plain", "", Location=self.server.start)
-        elif place == "/state":
-            self._state(query)
+        elif place in _VIEWS:
+            self._show(_VIEWS[place], query)
         elif place in self.server.files:
             self._respond(HTTPStatus.OK, *self.server.files[place])
         else:
@@ -127,12 +136,12 @@ class _Handler(BaseHTTPRequestHandler):
             and (is_from_own_page or place == "/")
         )
 
-    def _state(self, query: Mapping[str, Sequence[str]]) -> None:
+    def _show(self, view: View, query: Mapping[str, Sequence[str]]) -> None:
         try:
             path = json.loads(query.get("path", ["[]"])[0])
             if not isinstance(path, list) or not all(isinstance(name, str) for name in path):
                 raise ValueError("a path is a list of names")
-            found = _walker(query.get("model", [""])[0], *query.get("set", ())).look(path)
+            found = view(_walker(query.get("model", [""])[0], *query.get("set", ())), path)
         except (ValueError, RecursionError, UnusableError) as error:
             self._respond(HTTPStatus.BAD_REQUEST, "text/plain", str(error))
         else:

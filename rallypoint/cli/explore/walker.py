@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, replace
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any
 
+from rallypoint.cli.explore.reasons import find_cause, quote_rule
 from rallypoint.cli.protocols.registry import client_text, model_text, run_text
-from rallypoint.cli.shared.spaces import CHOICES, Model
+from rallypoint.cli.shared.spaces import CHOICES, Model, left_to_tlc
 from rallypoint.model import relation
 from rallypoint.model.errors import UnusableError
 from rallypoint.model.etcd.participant import MEMBER
+from rallypoint.model.register.operation import READ, REFUSED
 from rallypoint.model.relation import Step, paid
 from rallypoint.model.walks import label
+from rallypoint.spec.clauses import load_clauses
 from rallypoint.spec.etcd import find_second_place
 from rallypoint.spec.protocols import PROTOCOLS, REGISTER, STORE
 from rallypoint.spec.sequence import figure
@@ -22,6 +26,8 @@ from rallypoint.testing.model_walks.paths import MAX_STEPS, ModelPath, dumps, wh
 from rallypoint.tla.tools import manifest
 from rallypoint.tla.tools.faults import CALLS
 
+SHOWN = (*PROTOCOLS, REGISTER, STORE)
+"""The models that the page can show."""
 _FOUND_IN_RUNS = {"OneSlotEach": find_second_place}
 """The invariants of which a run can tell more than its states do."""
 _ENDINGS = {"fatal": "has failed with an exception", "timed_out": "has timed out", "crashed": "has crashed"}
@@ -33,45 +39,54 @@ class Walker(Model):
     def __init__(self, entry: manifest.Config, changes: Sequence[str]) -> None:
         """Raises UnusableError for an invalid change, or for a model that the page cannot show."""
         super().__init__(manifest.changed(entry, changes))
-        if self.protocol not in (*PROTOCOLS, REGISTER, STORE):
+        if self.protocol not in SHOWN:
             what = "the page shows only the rendezvous, the store and the register"
             raise UnusableError(what, f"{entry.name} is about the {self.protocol.title}", "search it without --serve")
         self.changes = tuple(changes)
         self._has_nodes = self.protocol in PROTOCOLS
         self._system = relation.relation(self.space)
-        self._steps: Callable[[Any], dict[str, Step]] = lru_cache(4096)(self._steps_from)
+        self.initial = self._system.initial(self.space)
+        self.steps: Callable[[Any], dict[str, Step]] = lru_cache(4096)(self._steps_from)
+
+    @cached_property
+    def _requirements(self) -> dict[str, str]:
+        """For each property, the first clause that it states, with the reason for that clause."""
+        clauses = (clause for clause in reversed(load_clauses()) if clause.names_model(self.protocol))
+        return {name: f"{it.id}: {it.statement} {it.why}".replace("`", "") for it in clauses for name in it.properties}
 
     def look(self, path: Sequence[str]) -> dict[str, Any]:
         """Describe the state at the end of a path. Raises ValueError if the model cannot take that path."""
-        states, run = self._follow(path)
+        states, run = self.follow(path)
         state = states[-1]
         taken = [self._describe_step(*each) for each in zip(states, path, run, strict=False)]
-        offered = self._steps(state) if len(path) < MAX_STEPS else {}
+        offered = self.steps(state) if len(path) < MAX_STEPS else {}
         steps = [self._describe_step(state, name, step) for name, step in offered.items()]
         return {
             "name": self.config.name,
             "about": self.config.about,
             "set": self.changes,
+            "is ours": self.whose() == "ours",
+            "has violation": bool(self.config.expected.property) and not left_to_tlc(self.config),
             "path": path,
             "text": dumps(ModelPath(self.config.name, self.changes, path)),
             "left out": why_unplayable(self.space, path),
-            "workers": [self._describe_worker(slot, worker) for slot, worker in enumerate(state.workers)],
+            "workers": [self._describe_worker(state, slot) for slot in range(len(state.workers))],
             "steps": steps,
             "taken": taken,
             "end": self._explain_end(state, steps),
-            "document": model_text(self.protocol).state_text(self.space.rules, state),
+            "document": self.describe_document(state),
             "keys": run_text(self.protocol).keys(state) if self._has_nodes else [],
             "properties": list(self._check_properties(states, run)),
             "drawing": figure("The path so far", self.events(run)) if run else "",
         }
 
-    def _follow(self, path: Sequence[str]) -> tuple[list[Any], list[Step]]:
+    def follow(self, path: Sequence[str]) -> tuple[list[Any], list[Step]]:
         """Return the states of a path, beginning with the initial one, and its steps."""
         if len(path) > MAX_STEPS:
             raise ValueError(f"a path has at most {MAX_STEPS} steps")
-        states, run = [self._system.initial(self.space)], list[Step]()
+        states, run = [self.initial], list[Step]()
         for name in path:
-            step = self._steps(states[-1]).get(name)
+            step = self.steps(states[-1]).get(name)
             if step is None:
                 raise ValueError(f"step {len(run) + 1}, {name!r}, cannot be taken")
             run.append(step)
@@ -91,39 +106,64 @@ class Walker(Model):
     def _describe_step(self, before: Any, name: str, step: Step) -> dict[str, Any]:
         cost = paid(before.left, step.state.left)
         (row,) = self.rows([step])
+        then = "" if step.slot is None else self.describe_state(step.state, step.slot)
         return {
             "label": name,
-            "action": step.action,
+            "action": then.rpartition(": ")[0] if cost in CALLS else step.action,
             "worker": step.slot,
             "asks": row["request"],
             "gets": row["reply"],
-            "then": "" if step.slot is None else self._describe_state(step.state.workers[step.slot]),
+            "why": f"{find_cause(self, before, step)}{self._describe_effect(before, step, then)}.",
+            "rule": quote_rule(self, before, step),
             "kind": "step" if cost in (None, *CALLS) else "choice" if cost in CHOICES else "fault",
             "left": None if cost is None else getattr(before.left, cost),
         }
 
-    def _describe_worker(self, slot: int, worker: Any) -> dict[str, Any]:
+    def _describe_effect(self, before: Any, step: Step, then: str) -> str:
+        """Return the end of a step's sentence, which says where its node or client goes."""
+        if (slot := step.slot) is None:
+            return ""
+        when = "still" if then == self.describe_state(before, slot) else "now"
+        subject = f", so {'node' if self._has_nodes else 'client'} {slot}"
+        if then in _ENDINGS.values():
+            return f"{subject} {then}"
+        if step.action == "LoseReply" and when == "still":
+            return f"{subject} repeats the request"
+        then = then.partition(". ")[0]
+        is_predicate = re.match(r"\w+ing\b|a member|idle", then)
+        return f"{subject} is {when} {then}" if is_predicate else f"{subject} is {when} in the state “{then}”"
+
+    def _describe_worker(self, state: Any, slot: int) -> dict[str, Any]:
+        worker = state.workers[slot]
         return {
             "name": f"{'Node' if self._has_nodes else 'Client'} {slot}",
             "whose": self.whose(slot) + f", id {worker.id}" * self._has_nodes,
-            "reason": self._describe_state(worker),
+            "reason": self.describe_state(state, slot),
             "member": worker.pc == MEMBER,
         }
 
-    def _describe_state(self, worker: Any) -> str:
+    def describe_document(self, state: Any) -> str:
+        """Summarize what the nodes or the clients share."""
+        return model_text(self.protocol).state_text(self.space.rules, state)
+
+    def describe_state(self, state: Any, slot: int) -> str:
         """Describe a node's or a client's state in the model's own words."""
+        worker = state.workers[slot]
         if not self._has_nodes:
-            return client_text(self.protocol).client_text(worker.client)
+            text = client_text(self.protocol).client_text(worker.client)
+            if self.protocol == REGISTER and worker.client.result in (READ, REFUSED):  # A client keeps only the token.
+                text += "".join(f" {it.value}" for it in state.store.effects if it.modified == worker.client.token)
+            return text
         reason: str = self._system.reason(self.space, worker)
         if worker.pc == MEMBER:
-            return f"{reason} of version {worker.version}: rank {worker.rank} of {worker.world}"
+            return f"a {reason} of version {worker.version}: rank {worker.rank} of {worker.world}"
         return _ENDINGS.get(reason, reason.replace("_", " "))
 
     def _explain_end(self, state: Any, offered: Sequence[dict[str, Any]]) -> str:
         """Say why no ordinary step is offered, and which budgets keep the run from going on. Otherwise, return ""."""
         if any(step["kind"] == "step" for step in offered):
             return ""
-        if self._steps(state) and not offered:
+        if self.steps(state) and not offered:
             return f"No step is offered, because a path has at most {MAX_STEPS} steps."
         budget = asdict(self.space.budget)
         spent = [name for name, left in asdict(state.left).items() if not left]
@@ -164,6 +204,7 @@ class Walker(Model):
             yield {
                 "name": name,
                 "says": " ".join(says.split()),
+                "requirement": self._requirements.get(name, ""),
                 "checked": check is not None or name in of_steps,
                 "expected": name == config.expected.property,
                 "first": min(found, default=None),

@@ -3,6 +3,7 @@
 "use strict";
 const $ = id => document.getElementById(id);
 let path = [], asked = 0;
+let whole = { search: "", path: [] }; // The run that "Step forward" follows.
 
 function make(tag, kind, ...inside) {
   const element = document.createElement(tag);
@@ -11,9 +12,14 @@ function make(tag, kind, ...inside) {
   return element;
 }
 
+function remember(search, next) {
+  const hash = `#${encodeURIComponent(JSON.stringify(next))}`;
+  if (search + hash !== location.search + location.hash) history.pushState(null, "", search + hash);
+}
+
 function go(next) {
-  path = next;
-  location.hash = encodeURIComponent(JSON.stringify(next));
+  remember(location.search, next);
+  load();
 }
 
 function exchange(step) {
@@ -21,18 +27,19 @@ function exchange(step) {
 }
 
 function recall(step, index) {
-  return [`Step ${index + 1}, ${step.label}`, step.asks && ": ", make("span", "mono", exchange(step))];
+  return [make("strong", "", `Step ${index + 1}, ${step.label}: `), step.why];
 }
 
 function stepButton(step, from) {
   const left = step.left === null ? "" : make("small", "soft", `${step.left} left`);
   const button = make("button", step.kind, make("strong", "", step.action), make("small", "", left));
   if (step.asks) button.append(make("span", "mono", exchange(step)));
-  if (step.then) button.append(make("span", "", `then: ${step.then}`));
+  button.append(make("span", "", step.why));
   button.type = "button";
   button.dataset.label = step.label;
   button.dataset.worker = step.worker;
-  button.addEventListener("click", () => go([...from, step.label]));
+  // A fault can move under the pointer between the two clicks of a double click.
+  button.addEventListener("click", event => { if (step.kind === "step" || event.detail < 2) go([...from, step.label]); });
   return make("li", "", button);
 }
 
@@ -77,8 +84,13 @@ function showProperties(properties, broken) {
 }
 
 function showPath(state) {
-  const faults = state.taken.flatMap((step, index) => step.kind === "fault" ? [make("li", "recalled", ...recall(step, index))] : []);
-  $("faults").replaceChildren(...faults.length ? [make("li", "others", "Faults in this run:"), ...faults] : []);
+  const fault = state.taken.findIndex(step => step.kind !== "step"); // The rules are quoted where the run reacts to it.
+  $("taken").replaceChildren(...state.taken.map((step, index) => {
+    const broken = state.properties.filter(one => one.first === index + 1);
+    return make("li", broken.length ? `${step.kind} bad` : step.kind, ...recall(step, index), make("span", "mono", exchange(step)),
+      step.rule && fault >= 0 && index > fault ? make("span", "", `Its rule: ${step.rule}`) : "",
+      ...broken.map(one => make("span", "verdict", `This violates ${one.name}. ${one.requirement || one.says}`)));
+  }));
   $("length").textContent = state.path.length === 1 ? "1 step" : `${state.path.length} steps`;
   $("share").textContent = state["left out"] ? `It stays in the model: ${state["left out"]}.`
     : "Save this line as path.json; “rallypoint replay path.json” runs it with real requests on a real etcd.";
@@ -100,23 +112,43 @@ function show(state) {
   showProperties(state.properties, broken);
   showPath(state);
   $("back").disabled = $("again").disabled = steps === 0;
+  if (whole.search !== location.search || state.path.some((label, index) => label !== whole.path[index])) whole = { search: location.search, path: state.path };
+  $("forward").disabled = steps === whole.path.length;
+  $("play").hidden = !state["has violation"];
+  $("ours").hidden = state["is ours"] || !(state.note || broken.length || state.taken.some(step => step.kind === "fault"));
   const now = steps ? `Step ${steps}: ${state.path.at(-1)}.` : "Choose a step. Faults are red; each may happen as often as it says.";
-  say([now, ...broken.map(one => `${one.name} was violated at step ${one.first}.`)].join(" "), broken.length > 0);
+  const verdicts = broken.map(one => `${one.name} was violated at step ${one.first}.`);
+  say([state.note ?? now, ...verdicts].join(" "), broken.length > 0);
   $("end").textContent = state.end;
 }
 
 function say(words, bad) {
   $("said").textContent = words;
   $("said").classList.toggle("bad", bad);
+  document.documentElement.style.scrollPaddingTop = `${$("bar").offsetHeight + 8}px`;
 }
 
 function refocus(worker) {
   // The button that had the focus is gone. Stay with its node, and never move to a fault.
   const next = document.querySelector(`button.step[data-worker="${worker}"]`) ?? document.querySelector("button.step");
   (next ?? $("workers")).focus({ preventScroll: true });
+  next?.scrollIntoView({ block: "nearest" });
 }
 
-async function load() {
+function showOffered(state) {
+  remember(`?${new URLSearchParams([["model", state.name], ...state.set.map(change => ["set", change])])}`, path = state.path);
+  show(state);
+  $("taken").focus({ preventScroll: true });
+  ($("taken").querySelector(".fault, .choice") ?? $("taken").lastElementChild)?.scrollIntoView();
+}
+
+async function listConfigurations() {
+  const models = await (await fetch("configurations")).json();
+  const item = ([name, about]) => make("li", "", Object.assign(make("a", "", name), { href: `?model=${name}` }), " ", about);
+  $("configurations").replaceChildren(...Object.entries(models).flatMap(([title, all]) => [make("h2", "", title), make("ul", "", ...all.map(item))]));
+}
+
+async function load(view = "state") {
   const mine = ++asked;
   try {
     path = location.hash.length > 1 ? [...JSON.parse(decodeURIComponent(location.hash.slice(1)))] : [];
@@ -125,10 +157,11 @@ async function load() {
     return;
   }
   try {
-    const answer = await fetch(`state${location.search}&path=${encodeURIComponent(JSON.stringify(path))}`);
+    const answer = await fetch(`${view}${location.search}&path=${encodeURIComponent(JSON.stringify(path))}`);
     const body = answer.ok ? await answer.json() : await answer.text();
     if (mine !== asked) return;
     if (!answer.ok) { say(`This run does not exist: ${body}.`, true); return; }
+    if (view !== "state") { showOffered(body); return; }
     const { worker } = document.activeElement.dataset;
     show(body);
     if (worker) refocus(worker);
@@ -139,6 +172,10 @@ async function load() {
 
 $("skip").addEventListener("click", () => $("workers").focus());
 $("back").addEventListener("click", () => go(path.slice(0, -1)));
+$("forward").addEventListener("click", () => go(whole.path.slice(0, path.length + 1)));
+$("play").addEventListener("click", () => { say("The search is running.", false); load("violation"); });
+$("ours").addEventListener("click", () => { say("The search is running.", false); load("ours"); });
+$("list").addEventListener("toggle", listConfigurations, { once: true });
 $("again").addEventListener("click", () => go([]));
 $("copy").addEventListener("click", async () => {
   getSelection().selectAllChildren($("text"));
@@ -149,5 +186,5 @@ addEventListener("keydown", event => {
   if (event.ctrlKey || event.metaKey || event.altKey) return;
   document.querySelector(`[aria-keyshortcuts="${CSS.escape(event.key)}"]`)?.click();
 });
-addEventListener("hashchange", load);
+addEventListener("popstate", () => load());
 load();

@@ -21,10 +21,10 @@ FLAGS = (
 
 
 class Browser(Chrome):
-    """A browser with helpers for the tests. ``look`` sets its width and its color scheme."""
+    """A browser with helpers for the tests. ``look`` sets its size and its color scheme."""
 
-    def look(self, width: int, *, dark: bool = False) -> None:
-        screen = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": width < 500}
+    def look(self, width: int, height: int = 900, *, dark: bool = False) -> None:
+        screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 500}
         self.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
         liked = [{"name": "prefers-color-scheme", "value": "dark" if dark else "light"}]
         self.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": liked})

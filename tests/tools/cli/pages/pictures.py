@@ -20,7 +20,7 @@ PLACE = Path(__file__).resolve().parents[4] / "docs" / "pictures"
 DRAWN = "lost-join-upstream"
 WALKED = "lost-reply-upstream"
 PATH = ("InitCounter 0", "Create 0", "ReadCounter 0")
-WIDTH, HEIGHT = 1100, 600
+WIDTH, HEIGHT = 1100, 722
 
 
 def counterexample() -> str:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import http.client
 import json
+import random
 import re
 import signal
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -21,6 +23,7 @@ from selenium.webdriver import ActionChains
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
+from rallypoint.cli.explore import guide
 from rallypoint.cli.explore import page as explore_page
 from rallypoint.cli.explore.page import Server
 from rallypoint.cli.explore.walker import Walker
@@ -32,14 +35,22 @@ pytestmark = pytest.mark.ci
 CONFIG = "lost-reply-upstream"
 
 
-@pytest.fixture(scope="module")
-def server() -> Iterator[Server]:
-    with Server(CONFIG, ["Crashes=1"]) as server:
+@contextmanager
+def serving(port: int = 0) -> Iterator[Server]:
+    with Server(CONFIG, ["Crashes=1"], port) as server:
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})
         thread.start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
+            thread.join(120)
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Server]:
+    with serving() as server:
         yield server
-        server.shutdown()
-        thread.join(120)
 
 
 def ask(server: Server, path: str, **headers: str) -> tuple[int, str]:
@@ -59,12 +70,25 @@ def state(server: Server, *path: str) -> dict[str, Any]:
     return found
 
 
-def settled(browser: Browser, steps: int) -> None:
-    """The page shows the path of so many steps."""
+def wait_until(browser: Browser, condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + 120
-    while f", step {steps}:" not in browser.title:
+    while not condition():
         assert time.monotonic() < deadline, browser.title
         time.sleep(0.02)
+
+
+def settled(browser: Browser, steps: int) -> None:
+    """The page shows the path of so many steps."""
+    wait_until(browser, lambda: f", step {steps}:" in browser.title)
+
+
+def is_in_view(browser: Browser, selector: str) -> bool:
+    """Return whether the element lies within the window, and nothing covers it."""
+    script = """
+        const element = document.querySelector(arguments[0]), box = element.getBoundingClientRect();
+        return [box.top + 3, box.bottom - 3].every(y => element.contains(document.elementFromPoint(box.left + 20, y)));
+    """
+    return bool(browser.js(script, selector))
 
 
 def press(browser: Browser, label: str, steps: int) -> None:
@@ -127,6 +151,132 @@ def test_a_person_finds_the_defect_and_steps_back(browser: Browser, server: Serv
     assert browser.complaints() == []
 
 
+def test_the_page_leads_from_pytorchs_defect_to_our_answer(browser: Browser, server: Server) -> None:
+    browser.look(1280, 800)
+    visit(browser, server, "crash")
+    assert not browser.find_element(By.ID, "play").is_displayed()
+    browser.find_element(By.CSS_SELECTOR, "#list summary").click()
+    wait_until(browser, lambda: browser.find_elements(By.LINK_TEXT, CONFIG))
+    browser.find_element(By.LINK_TEXT, CONFIG).click()
+    wait_until(browser, lambda: browser.title.startswith(CONFIG))
+    browser.find_element(By.CSS_SELECTOR, "#legend summary").click()
+    assert all(term in text_of(browser, "#legend") for term in ("L-K", "cas is", "participants [0:0.0 1:1.0]"))
+
+    browser.find_element(By.ID, "play").click()
+    settled(browser, 21)
+    assert is_in_view(browser, "#taken .fault")
+    assert "gets no reply, so node 0 repeats the request." in text_of(browser, "#taken .fault")
+    assert "the document does not have the node's id" in text_of(browser, "#taken .fault + li")
+    assert "even if it is listed there already" in text_of(browser, "#taken .bad")
+    assert "This violates FinalAllConfirmed. H-CONFIRMED: " in text_of(browser, "#taken .bad")
+    assert browser.js(FAINT) == []
+
+    browser.find_element(By.ID, "ours").click()
+    wait_until(browser, lambda: browser.title.startswith("lost-reply,"))
+    assert text_of(browser, "#said").endswith("under our rules. It violates no invariant.")
+    repetition = text_of(browser, "#taken .fault + li")
+    assert re.search(r"Confirm 0: .* finds its own id 0.0 in the document, so node 0 is now a member", repetition)
+    assert len(browser.find_elements(By.CSS_SELECTOR, ".card.member")) == 2
+    browser.back()
+    wait_until(browser, lambda: browser.title.startswith(f"{CONFIG}, step 21:"))
+    assert browser.complaints() == []
+
+
+def test_a_run_can_be_followed_again_step_by_step(browser: Browser, server: Server) -> None:
+    visit(browser, server, CONFIG, of_node_0("InitCounter LoseReply"))
+    browser.find_element(By.ID, "again").click()
+    settled(browser, 0)
+    type_keys(browser, "f", "f")
+    settled(browser, 2)
+    assert text_of(browser, "#said") == "Step 2: LoseReply 0."
+    assert not browser.find_element(By.ID, "forward").is_enabled()
+
+
+@pytest.mark.parametrize(
+    ("name", "ours", "request_start"),
+    [
+        ("lost-counter-upstream", "lost-counter", "cas /version_counter"),
+        ("lost-join-upstream", "lost-join", "cas /active_version = frozen"),
+    ],
+)
+def test_our_run_loses_the_reply_to_the_same_request(name: str, ours: str, request_start: str) -> None:
+    walker = walker_of(name)
+    shown = guide.show_ours(walker, guide.show_violation(walker, [])["path"])
+    (fault,) = (step for step in shown["taken"] if step["kind"] == "fault")
+    assert (shown["name"], fault["action"]) == (ours, "LoseReply")
+    assert fault["asks"].startswith(request_start)
+
+
+def test_an_offered_run_says_what_it_lacks() -> None:
+    assert "no violation" in guide.show_violation(walker_of("lost-counter-upstream", "LostReplies=0"), [])["note"]
+    assert "only in fair runs" in guide.show_violation(walker_of("dynamic-scale-up-upstream"), [])["note"]
+    walker = walker_of("outage-lease-upstream")
+    assert "It lacks Outage" in guide.show_ours(walker, guide.show_violation(walker, [])["path"])["note"]
+
+
+@pytest.mark.parametrize("name", ["three-faults", "v3-three-faults", "dynamic-three-faults", "store-all-faults"])
+def test_every_step_is_explained_in_one_sentence(name: str) -> None:
+    walker, path, choose = walker_of(name), list[str](), random.Random(1).choice
+    while len(path) < 25 and (steps := walker.look(path)["steps"]):
+        for step in steps:
+            cause, _, effect = step["why"].partition(", so node" if "store" not in name else ", so client")
+            assert len(cause.split()) > 2, step
+            assert ". " not in step["why"], step
+            assert bool(effect) == (step["worker"] is not None), step
+        path.append(choose(steps)["label"])
+
+
+def test_a_double_click_injects_no_fault(browser: Browser, server: Server) -> None:
+    """The second click lands on a fault, as if that had moved under the pointer."""
+    browser.look(1280, 800)
+    visit(browser, server, "crash")
+    address = browser.current_url
+    box = browser.js("return document.querySelector('button.fault').getBoundingClientRect()")
+
+    def click(count: int) -> None:
+        for kind in "mousePressed", "mouseReleased":
+            event = {"type": kind, "x": box["left"] + 20, "y": box["top"] + 20, "button": "left", "clickCount": count}
+            browser.execute_cdp_cmd("Input.dispatchMouseEvent", event)
+
+    click(2)
+    assert browser.current_url == address
+    click(1)
+    settled(browser, 1)
+
+
+def test_a_step_works_again_after_the_server_was_restarted(browser: Browser) -> None:
+    with serving() as first:
+        visit(browser, first, CONFIG)
+    browser.find_element(By.CSS_SELECTOR, '[data-label="InitCounter 0"]').click()
+    wait_until(browser, lambda: text_of(browser, "#said").startswith("The server has ended"))
+    with serving(first.server_port):
+        press(browser, "InitCounter 0", 1)
+    browser.complaints()
+
+
+def test_a_small_screen_shows_the_violation_and_the_focused_step(browser: Browser, server: Server) -> None:
+    browser.look(400, 700)
+    path = violating(CONFIG)
+    visit(browser, server, CONFIG, path[:-1])
+    browser.js("document.querySelector(arguments[0]).focus({preventScroll: true})", f'[data-label="{path[-1]}"]')
+    browser.js("scrollTo(0, 2000)")
+    type_keys(browser, "1")
+    settled(browser, len(path))
+    assert is_in_view(browser, "button.step:focus")
+    browser.js("scrollBy(0, 600)")
+    assert is_in_view(browser, "#said.bad")
+
+
+def test_a_call_is_named_and_a_read_shows_its_value(browser: Browser, server: Server) -> None:
+    visit(browser, server, "store-all-calls")
+    names = [it.text for it in browser.find_elements(By.CSS_SELECTOR, ".card:first-child button strong")]
+    assert len(set(names)) == len(names)
+    assert "add('1')" in names
+    path = of_node_0("StartSet Look Create Confirm StartGet Get")
+    visit(browser, server, "register-stale", path)
+    assert re.search(r"get_state\(\) has returned the state 0\.\d\.-$", text_of(browser, ".card .reason"))
+
+
 @pytest.mark.parametrize("before", [[], ["InitCounter 1"]])
 def test_a_node_with_both_places_is_a_violation(browser: Browser, server: Server, before: list[str]) -> None:
     opening = "InitCounter Create ReadCounter Bump MakeDirectory Publish"
@@ -172,7 +322,7 @@ def test_the_page_explains_the_run_that_was_taken(browser: Browser, server: Serv
     visit(browser, server, CONFIG, of_node_0("InitCounter Create ReadCounter LoseReply Bump"))
     assert text_of(browser, ".card .reason") == "has failed with an exception"
     assert text_of(browser, ".card .recalled").startswith("Step 5, Bump 0: ")
-    assert re.fullmatch(r"Step 4, LoseReply 0: .* \(lost\)", text_of(browser, "#faults .recalled"))
+    assert re.fullmatch(r"Step 4, LoseReply 0: .*\n.* \(lost\)", text_of(browser, "#taken .fault"))
 
 
 def test_no_description_leans_on_the_one_before_it() -> None:
@@ -219,7 +369,7 @@ def test_the_keyboard_keeps_the_run_and_the_diagram_shows_its_end(browser: Brows
         for selector in ("#drawing .number", "#drawing")
     )
     assert box["top"] < last["top"] < last["bottom"] < box["bottom"]
-    assert box["top"] < 900
+    assert browser.js("const box = document.getElementById('drawing'); return box.scrollWidth <= box.clientWidth")
     address = browser.current_url
     type_keys(browser, Keys.TAB, Keys.ENTER)
     assert (browser.switch_to.active_element.get_attribute("id"), browser.current_url) == ("workers", address)
@@ -271,7 +421,8 @@ def test_each_step_has_a_name_of_its_own_and_says_why(server: Server) -> None:
     labels = [step["label"] for step in found["steps"]]
     assert len(labels) == len(set(labels))
     by_label = {step["label"]: step for step in found["steps"]}
-    assert by_label["ReadCounter 0"]["then"] == "taking the next version number"
+    assert by_label["ReadCounter 0"]["why"] == "The reply is “0”, so node 0 is now taking the next version number."
+    assert by_label["Crash 1"]["why"] == "The node's process dies, so node 1 has crashed."
     assert (by_label["Crash 1"]["kind"], by_label["Crash 1"]["left"]) == ("fault", 1)
     assert "only our own nodes" in found["left out"]
 
@@ -317,7 +468,9 @@ def test_the_server_ends_after_an_hour_without_a_request(
     assert "after an hour without a request" in capsys.readouterr().out
 
 
-def test_a_path_is_replayed_on_a_real_etcd(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_copied_path_is_replayed_on_a_real_etcd(
+    browser: Browser, server: Server, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (entry,) = select(load_manifest(), ["lost-reply"])
     walker, path = Walker(entry, ["Crashes=1"]), list[str]()
     for worker, steps in ((0, 8), (1, 2), (0, 1)):
@@ -325,10 +478,13 @@ def test_a_path_is_replayed_on_a_real_etcd(tmp_path: Path, capsys: pytest.Captur
             own = [one for one in walker.look(path)["steps"] if one["worker"] == worker]
             path.append(next(one["label"] for one in own if one["kind"] == "step"))
     path += ["LoseReply 0", "Crash 1"]
-    found = walker.look(path)
-    assert found["left out"] == ""
+    visit(browser, server, "lost-reply&set=Crashes=1", path)
+    assert "rallypoint replay path.json" in text_of(browser, "#share")
+    browser.set_permissions("clipboard-read", "granted")
+    browser.find_element(By.ID, "copy").click()
+    wait_until(browser, lambda: text_of(browser, "#copy") == "Copied")
     file = tmp_path / "path.json"
-    file.write_text(found["text"], encoding="utf-8")
+    file.write_text(browser.js("return navigator.clipboard.readText()"), encoding="utf-8")
     assert main(["replay", str(file)]) == 0
     assert f"holds: 1 walk, {len(path)} steps" in capsys.readouterr().out
 
