@@ -17,6 +17,7 @@ from rallypoint.agent.history.jobs import Job, Period, Round
 from rallypoint.cli.agent.status import wording
 from rallypoint.model.agent.job import FAILED, SUCCEEDED
 from rallypoint.model.agent.job.history import STOPPED, UNKNOWN
+from rallypoint.model.agent.job.time_lost import TimeLost
 from rallypoint.model.core.node_ids import natural_key
 from rallypoint.model.text import count_nodes, list_names, printable
 
@@ -258,10 +259,12 @@ def _draw_hosts(job: Job) -> _Markup:
     hosts = wording.rank_hosts(job.failures)
     cost: Counter[str] = Counter()
     pending: set[str] = set()
+    partly_seen: set[str] = set()
     for round in job.rounds:
         pending |= {failure.host for failure in round.failures}
         if round.lost is not None:
             cost.update(dict.fromkeys(pending, int(1000 * round.lost.total.seconds)))
+            partly_seen |= set() if round.lost.total.is_complete else pending
             pending = set()
     cost.update(dict.fromkeys(pending | {it.host for it in job.final_failures}, int(1000 * job.unresolved_s)))
     rows = [
@@ -270,7 +273,7 @@ def _draw_hosts(job: Job) -> _Markup:
             _tag("th", host, scope="row"),
             _tag("td.count", _tag("span", str(times)), _tag("i", style=f"width:{70 * times / hosts[0][1]:.0f}%")),
             _tag("td.wide", kinds),
-            _tag("td.lost", wording.describe_duration(cost[host] / 1000)),
+            _tag("td.lost", wording.describe_time_lost(TimeLost(cost[host] / 1000, host not in partly_seen))),
         )
         for host, times, kinds in hosts[: wording.MAX_HOSTS]
     ]

@@ -79,8 +79,15 @@ def describe_causes(job: Job, round: Round) -> str:
 
 def list_departures(job: Job) -> list[str]:
     """Describe the last agents that left with an error while the job went on, even if no round mentions them."""
-    exits = sorted((it.last_sign or 0, job.names[agent], it.error) for agent, it in job.nodes.items() if it.error)
-    lines = [printable(f"{name} left at {clock(int(at))}: {error}") for at, name, error in exits if at < job.ended]
+    started = {it.host: it.first_sign or 0 for it in sorted(job.nodes.values(), key=lambda it: it.first_sign or 0)}
+    exits = sorted(
+        (it.last_sign or 0, job.names[agent], it.error, it.host) for agent, it in job.nodes.items() if it.error
+    )
+    lines = []
+    for at, name, error, host in exits:
+        if at < job.ended:
+            cause = f"{error.partition('. ')[0]}. It was started again" if started[host] > at else error
+            lines.append(printable(f"{name} left at {clock(int(at))}: {cause}"))
     return lines[-MAX_DEPARTURES:]
 
 

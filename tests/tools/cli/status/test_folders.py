@@ -60,6 +60,15 @@ def test_a_standby_that_was_drained_in_the_last_round_is_in_the_text_and_on_the_
         assert ("gpu2 left at" in text, "has drained this node" in text, "gpu3 left" in text) == (True, True, False)
 
 
+def test_a_drained_host_that_has_come_back_is_not_told_to_start_again(tmp_path, show):
+    member, drained = Agent(tmp_path, "gpu1"), Agent(tmp_path, "gpu2")
+    write_round([member], 1, 10)
+    drained.write(50, "exit", error="an operator has drained this node. Start it again to let it join the job")
+    write_round([member, Agent(tmp_path, "gpu2", 60)], 2, 70)
+    _, printed = show(tmp_path)
+    assert "has drained this node. It was started again" in printed
+
+
 def test_a_nodes_own_total_of_the_time_lost_is_only_in_the_json(tmp_path, show):
     write_short_job([tmp_path / "a"])
     summary = "the job has succeeded in round 2 (restarts: 0; down 26.5 s in total)"
