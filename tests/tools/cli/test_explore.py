@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
+from unittest import mock
 from xml.etree import ElementTree
 
 import pytest
@@ -106,12 +107,11 @@ def test_an_unexpected_violation_in_a_random_walk_fails_the_command(capsys: pyte
     assert f"violated, or cut off: {FAILING}" in explore(capsys, FAILING, "--random", "200", "--all-invariants", code=1)
 
 
-def test_a_missing_predicate_is_an_error_that_says_where_to_add_it(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_missing_predicate_is_an_error_that_says_where_to_add_it(capsys: pytest.CaptureFixture[str]) -> None:
     assert "is left to TLC (no predicate for ImplementsMeeting)" in explore(capsys, "lost-reply-meeting", code=2)
-    monkeypatch.delitem(INVARIANTS, "NoFatalRace")
-    said = explore(capsys, FAILING, code=2)
+    with mock.patch.dict(INVARIANTS):  # Unlike monkeypatch, this restores the order, which the manifest repeats.
+        del INVARIANTS["NoFatalRace"]
+        said = explore(capsys, FAILING, code=2)
     assert "NoFatalRace is only in TLA+: write its predicate in spec/etcd.py" in said
 
 

@@ -74,7 +74,7 @@ def test_compare_writes_a_table_and_a_shrunk_schedule(monkeypatch):
         return [dataclasses.replace(schedule, steps=schedule.steps[:2])] if schedule.steps[2:] else []
 
     monkeypatch.setattr(comparison, "scenarios", one_scenario)
-    monkeypatch.setattr("rallypoint.testing.run.simplifications", only_the_starts)
+    monkeypatch.setattr("rallypoint.testing.agent.run.simplifications", only_the_starts)
     assert main(["compare", "rank-zero", "rallypoint-c10d", "absent", "--examples", "0"]) == 0
     row = "| WorkerRanksUnique | [**violated**](rank-zero-WorkerRanksUnique.json) | holds | not checked |"
     assert row in Path("comparison/README.md").read_text()
