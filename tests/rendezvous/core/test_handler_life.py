@@ -321,11 +321,17 @@ def interrupt_at_line(number: int, call: Callable[[], object], signal_handler: C
         return trace
 
     earlier = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        call()
-    finally:
-        sys.settrace(earlier)
+
+    def traced() -> Iterator[object]:
+        """An error at the end of an ``except`` block leaves ``sys.exc_info()`` set, but only within a generator."""
+        sys.settrace(trace)
+        try:
+            call()
+        finally:
+            sys.settrace(earlier)
+        yield
+
+    next(traced())
     return next(lines) > number
 
 
