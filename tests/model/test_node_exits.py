@@ -161,13 +161,11 @@ def test_a_node_that_is_shut_out_succeeds_only_with_its_own_job(phase, kind, dou
     assert not play.did(do.CloseRun)
 
 
-@pytest.mark.parametrize("has_seen_job", [False, True])
-def test_a_node_that_has_started_without_etcd_succeeds_only_with_a_job_that_it_has_seen_running(has_seen_job):
-    node = Play(phases.Arriving(), make_node(launch=LAUNCH), is_reachable=False).run(phases.Queuing).node
-    node = node._replace(job_id=RECORD.job_id if has_seen_job else "")
-    play = Play(phases.Joining(), node, record=RECORD._replace(phase=SUCCEEDED), roster=Roster(MEMBERS, (LAUNCH,)))
-    play.run(event=events.Failed(Problem(Trouble.CLOSED_AS_SUCCESS)))
-    assert play.trouble is (None if has_seen_job else Trouble.CLOSED)
+def test_a_node_that_cannot_ask_etcd_at_its_arrival_waits_for_it_and_does_not_join_unknowingly():
+    play = Play(phases.Arriving(), make_node(launch=LAUNCH), is_reachable=False).run()
+    assert play.trouble is Trouble.UNREACHABLE
+    assert play.elapsed_s >= LIMITS.join_s
+    assert not play.did(do.Join)
 
 
 @pytest.mark.parametrize(

@@ -14,9 +14,8 @@ from rallypoint.model.agent.job.machine.actions import (
     ReadClosed,
     ReadRecord,
     ReadRound,
-    RetriedOnce,
 )
-from rallypoint.model.agent.job.machine.common import queue
+from rallypoint.model.agent.job.machine.common import queue, read_patiently
 from rallypoint.model.agent.job.machine.events import (
     ClosedRead,
     Done,
@@ -39,21 +38,20 @@ MAX_LOCAL_MEMBERS = 8  # So many earlier agents on this machine are reported.
 
 
 def step_arriving(phase: Arriving, event: Event, node: NodeState, now: float) -> Ready | None:
+    """A node on etcd does not go on until it knows whether the run is open, because its exit code depends on that."""
     setup = node.setup
     match event:
         case Entered():
-            # A TCPStore that cannot be reached yet has no earlier job.
-            node = node._replace(came_late=None if setup.store_outlives_job else False, joining_since=now)
-            return perform(phase, node, RetriedOnce(ReadRecord()))
+            return perform(phase, node._replace(joining_since=now), read_patiently(node, ReadRecord()))
         case RecordRead(record):
-            return perform(Arriving(record), node, RetriedOnce(ReadClosed()))
+            return perform(Arriving(record), node, read_patiently(node, ReadClosed()))
         case ClosedRead(is_closed):
             node = node._replace(came_late=is_closed)
             if not phase.record.job_id:
                 return enter(Inspecting(phase), node, "no job has run under this id")
             if phase.record.phase in ENDED:
                 node = node._replace(predecessor=phase.record)
-            return perform(phase, node, RetriedOnce(ReadRound(phase.record, living=True)))
+            return perform(phase, node, read_patiently(node, ReadRound(phase.record, living=True)))
         case RoundRead() if not phase.has_compared_options and describe_other_options(setup, event):
             comparing = ComparingOptions(Arriving(phase.record, has_compared_options=True), now, now)
             return enter(comparing, node, "the recorded job has other options")
@@ -62,8 +60,8 @@ def step_arriving(phase: Arriving, event: Event, node: NodeState, now: float) ->
         case RollCalled(call, living):
             finished_before = call is not None and has_finished_and_left(setup.label, call, living)
             return enter(Inspecting(phase), node._replace(finished_before=finished_before), "the job is finishing")
-        case Failed(Problem(Trouble.UNREACHABLE)):
-            return enter(Inspecting(phase), node, "the store's host may start later")
+        case Failed(Problem(Trouble.UNREACHABLE)) if phase.has_compared_options or not setup.store_outlives_job:
+            return enter(Inspecting(phase), node, "the store may come later")
         case Returned():
             return queue(node, "it is new", is_standby=False)
     return None
@@ -76,7 +74,7 @@ def _assess_job(phase: Arriving, found: RoundRead, node: NodeState) -> Ready:
     if record.phase in ENDED or not found.living:
         return enter(Inspecting(phase), node._replace(predecessor=record), "the last job has ended or died out")
     if record.phase == FINISHING:
-        return perform(phase, node, RetriedOnce(CallRoll(roster.members, found.living)))
+        return perform(phase, node, read_patiently(node, CallRoll(roster.members, found.living)))
     if record.phase == RUNNING:
         if node.rules.runs_other_command(setup.launch, roster.launches, is_relaunch=False):
             return fail(phase, node, Trouble.OTHER_COMMAND, messages.OTHER_COMMAND)

@@ -26,6 +26,7 @@ from rallypoint.model.agent.job.machine.common import (
     end_outage,
     end_work,
     order_stop,
+    read_patiently,
     reconsider_predecessor,
     ride_out,
 )
@@ -151,8 +152,7 @@ def step_failing(phase: Failing, event: Event, node: NodeState, now: float) -> R
 
 def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> Ready | None:
     def read(action: Action) -> Ready:
-        is_worth_waiting = node.setup.store_outlives_job
-        return perform(phase, node, Retried(action, node.limits.join_s) if is_worth_waiting else RetriedOnce(action))
+        return perform(phase, node, read_patiently(node, action))
 
     match event:
         case Entered() if phase.problem.kind is Trouble.JOB_ENDED and _knows_own_store(node):
@@ -218,7 +218,7 @@ def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> 
     """Decide how a node ends that has found its run closed.
 
     A node exits with 0 only if the job that has succeeded is its own. For that, it must have found the run open when
-    it started, or have seen the job running.
+    it started.
 
     If etcd loses its data as the job succeeds, a standby cannot compare its command with the job's. It exits with 1, or
     starts the job again if it finds the run open. A mixed job records no command, so its standbys exit with 0 whatever
@@ -230,7 +230,7 @@ def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> 
     outcome = record.phase if record.phase in ENDED and not is_stale else ""
     is_final = retries.is_closed_for_good(
         NO_RECORD if is_stale else record,
-        came_late=bool(node.came_late),
+        came_late=node.came_late,
         store_outlives_job=node.setup.store_outlives_job,
     )
     node = node._replace(is_end_final=is_final)
@@ -249,11 +249,10 @@ def _explain_closed_run(problem: Problem, node: NodeState, found: RoundRead) -> 
         return _reject(node, f": {messages.MISSED_ROSTER}", "the roster has ended with the store")
     if not outcome and node.had_workers_failed:
         return _reject(node, ", and the workers of this node have failed", "its own workers have failed")
-    came_late = not node.job_id if node.came_late is None else node.came_late
     why = node.rules.why_another_job(
         node.setup.launch,
         found.roster.launches if has_succeeded else (),
-        came_late=came_late or (has_succeeded and is_stale),
+        came_late=node.came_late or (has_succeeded and is_stale),
         finished_before=node.finished_before,
     )
     if why:

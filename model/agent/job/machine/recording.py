@@ -17,7 +17,7 @@ from rallypoint.model.agent.job.machine.events import Event
 from rallypoint.model.agent.job.machine.state import Ready
 from rallypoint.model.agent.job.machine.values import Link
 
-VERSION = 12
+VERSION = 13
 """Raise it when the machine decides otherwise than in the last release, so that a replay of its steps may differ."""
 
 _SCALARS = frozenset({str, int, float, bool, type(None)})

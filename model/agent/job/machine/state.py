@@ -101,8 +101,8 @@ class NodeState(NamedTuple):
     setup: Setup
     link: Link = Link()
 
-    came_late: bool | None = False
-    """Whether the run was closed when this node started. It is None if etcd could not be asked."""
+    came_late: bool = False
+    """Whether the run was closed when this node started."""
     finished_before: bool = False
     """Whether an earlier agent on this machine had finished its part of the job."""
     has_inspected_machine: bool = False
