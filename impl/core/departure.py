@@ -10,7 +10,6 @@ from torch.distributed.elastic.rendezvous import RendezvousError
 from rallypoint.impl.core.addresses import is_refusing
 from rallypoint.impl.core.errors import outcome_proved_by
 from rallypoint.impl.core.interruption import interrupted_by
-from rallypoint.impl.core.leases import KEEPER
 from rallypoint.impl.core.outage import retry_during_outage
 from rallypoint.impl.core.owner import OverdueError, Owner, get_logger
 from rallypoint.impl.core.rendezvous import LEAVE_TIMEOUT_S, REQUEST_TIMEOUT_S, AnyRendezvous
@@ -79,7 +78,7 @@ class Departure:
 
     def _release(self, *, is_final: bool = False) -> None:
         self._run.leave()
-        KEEPER.wait_for_end(LEAVE_TIMEOUT_S)
+        self._run.wait_for_last_renewal()
         if is_final:
             self._run.close()
         self._run.disconnect()

@@ -88,7 +88,7 @@ class Client(LeaseRenewer, Protocol):
 
 
 class ProtocolDriver(Generic[R, W]):
-    """Drives one node of one run. The process's ``LeaseKeeper`` renews its leases.
+    """Drives one node of one run. Its ``keeper`` renews its leases.
 
     Only the operation that has its turn in ``model/calls/machine.py`` may run it, or make it resign.
 
@@ -107,6 +107,7 @@ class ProtocolDriver(Generic[R, W]):
         self.rules = rules
         self.machine = machine
         self.consultation = Consultation()
+        self.keeper = KEEPER
         self._tickets: dict[Any, int] = {}
         self.cut_off = ""
         """Why nothing answers at the moment."""
@@ -294,7 +295,7 @@ class ProtocolDriver(Generic[R, W]):
     def _hold_leases(self, leases: tuple[Any, ...], age: float = 0.0) -> None:
         self.reset_after_fork()
         for lease in set(self._tickets) - set(leases):
-            KEEPER.release(self._tickets.pop(lease))
+            self.keeper.release(self._tickets.pop(lease))
         for lease in leases:
             if lease not in self._tickets:
-                self._tickets[lease] = KEEPER.hold(self, lease, age)
+                self._tickets[lease] = self.keeper.hold(self, lease, age)

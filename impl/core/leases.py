@@ -1,4 +1,4 @@
-"""One thread per process renews all leases and heartbeats of that process, also through outages.
+"""A keeper's thread renews leases and heartbeats, also through outages.
 
 The model says what is leased (``worker.leases``), and the transports send the requests.
 
@@ -140,6 +140,6 @@ class LeaseKeeper:
 
 
 KEEPER = LeaseKeeper()
-"""The keeper of this process."""
+"""The keeper of this process's leases in etcd."""
 
 os.register_at_fork(after_in_child=KEEPER.forget)

@@ -221,8 +221,10 @@ class Etcd3Http(Endpoints):
         return token
 
     def _member_list_request(self, *, is_trusted: bool) -> Request:
+        """A newer etcd lists its members only for its users. But the reply to an empty transaction has its id, too."""
         headers = {"Accept": HEADERS["Accept"]} | ({"Authorization": self._token} if is_trusted and self._token else {})
-        return Request("POST", "/v3/cluster/member/list", headers, b"{}")
+        path = "/v3/kv/txn" if self._token and not is_trusted else "/v3/cluster/member/list"
+        return Request("POST", path, headers, b"{}")
 
     def _exchange(self, path: str, fields: Fields, deadline: float, token: str) -> Answer | Refusal:
         body = json.dumps(fields).encode()

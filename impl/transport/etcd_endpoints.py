@@ -93,8 +93,8 @@ class Endpoints:
 
     After ``learn_members``, another member of the cluster gets an attempt whenever all configured endpoints have failed
     in a row. It stays the current endpoint until it fails. Its address must have the same protocol, and gets no write
-    and no credentials before it has shown the cluster's id. A member that hides the list of members from anonymous
-    clients is not used. ``etcd_members.py`` says when the advertised addresses count. Each move to one is logged.
+    and no credentials before it has shown the cluster's id. ``etcd_members.py`` says when the advertised addresses
+    count. Each move to one is logged.
 
     ``attempt_timeout``: seconds for one request. ``turn`` grows with each failure.
     Raises ValueError for an access that would not have the effect that it is meant to have, UnusableError if a
@@ -197,7 +197,7 @@ class Endpoints:
         return Endpoint(ConnectionPool(host, port, self._tls), address, name, is_advertised)
 
     def _member_list_request(self, *, is_trusted: bool) -> Request:
-        """Return the request for the list of members. It has credentials only for an endpoint that ``is_trusted``."""
+        """Return the request for the cluster's id and members. It has credentials only if ``is_trusted``."""
         raise NotImplementedError
 
     def _fetch_members(self) -> MemberList | None:
@@ -235,7 +235,8 @@ class Endpoints:
         if members is None or members.cluster_id != self._cluster:
             what = "does not tell its cluster id" if members is None else "belongs to another cluster"
             raise EtcdUnavailable(f"the server at {endpoint.name} {what}, and is not used", maybe_applied=False)
-        self._remember_members(members, endpoint)
+        if members.urls:
+            self._remember_members(members, endpoint)
 
     def _ask(
         self,

@@ -46,11 +46,11 @@ class MemberList:
 
 
 def read_member_list(reply: Reply) -> MemberList | None:
-    """Parse the reply of either API. Return None if it is no list of members."""
+    """Parse the reply of either API. Return None if it has no cluster id. It need not list any member."""
     with suppress(ValueError, TypeError, LookupError, AttributeError, RecursionError):
         body = json.loads(reply.content)
         cluster_id = body["header"]["cluster_id"] if "header" in body else reply.headers[CLUSTER_ID_HEADER]
-        voters = (member for member in body["members"] if not member.get("isLearner"))
+        voters = (member for member in body.get("members", ()) if not member.get("isLearner"))
         urls = tuple(tuple(map(str, member.get("clientURLs") or ())) for member in voters)
         if reply.status == OK and cluster_id:
             return MemberList(str(cluster_id), urls)

@@ -38,11 +38,17 @@ def has_failed(history: HandlerHistory, end: on.Ended) -> bool:
 
 def must_rejoin(history: HandlerHistory, end: on.Ended) -> bool | None:
     """Return whether a member's ``num_nodes_waiting`` must be positive or must be 0, or None if both are right."""
-    member, store = end.call.member, end.call.store
-    if end.call.method != Method.COUNT_WAITING or member is None or end.error:
+    if end.call.method != Method.COUNT_WAITING or end.call.member is None or end.error:
         return None
-    if end.node.is_cut_off:  # A node that has seen its run closed goes on saying so.
-        return None if history.closed_rounds else False
+    by_store = _must_rejoin_by_store(history, end, end.call.member)
+    if not end.node.is_cut_off:
+        return by_store
+    # A node goes on saying that its run is closed, and answers from its last read until it notices the outage.
+    return None if history.closed_rounds or (history.protocol.answer_lag_s and by_store is not False) else False
+
+
+def _must_rejoin_by_store(history: HandlerHistory, end: on.Ended, member: on.Joined) -> bool | None:
+    store = end.call.store
     if store.status == CLOSED or member.round in history.closed_rounds:
         return None
     is_current, is_pytorchs = store.round == member.round, end.node.kind is NodeKind.PYTORCH_HANDLER_ON_OUR_BACKEND

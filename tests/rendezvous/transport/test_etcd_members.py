@@ -55,9 +55,12 @@ class MemberRequest(BaseHTTPRequestHandler):
         member.writes += member.status == 200 and (self.command == "PUT" or self.path == "/v3/kv/put")
         member.credentials += "Authorization" in self.headers or b"secret" in content
         said: dict[str, Any] = {"action": "get", "node": {}, "token": "token"}
-        said["members"] = [{"clientURLs": [url]} for url in member.advertised]
+        if self.path.endswith(("/members", "/member/list")):
+            said["members"] = [{"clientURLs": [url]} for url in member.advertised]
         if self.path.startswith("/v3"):
             said["header"] = {"cluster_id": member.cluster_id}
+        if self.path == "/v3/cluster/member/list" and "Authorization" not in self.headers:  # From etcd 3.5.28 on.
+            said = {"code": 3, "message": "etcdserver: user name is empty"}
         body = json.dumps(said).encode() if member.status == 200 else b""
         if self.path.endswith("/machines"):
             body = ", ".join(member.advertised).encode()
