@@ -142,7 +142,9 @@ def _await_earlier_workers(run_id: str, timeout_s: float, stop_s: float | None) 
     if pids := list_orphaned_workers(check_run_id(run_id)):
         from rallypoint.impl.agent.workers.relaunch import stop_orphaned_workers
 
-        stop_orphaned_workers(pids, save_s=timeout_s / 2, stop_s=DEFAULT_LIMITS.stop_s if stop_s is None else stop_s)
+        if stop_s is None:
+            stop_s = int(os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", DEFAULT_LIMITS.stop_s))
+        stop_orphaned_workers(pids, save_s=timeout_s / 2, stop_s=stop_s)
     if guards := await_orphaned_guards(check_run_id(run_id), timeout_s):
         pids = list_orphaned_workers(check_run_id(run_id)) or guards
         raise RendezvousTimeoutError(

@@ -19,7 +19,7 @@ from scripts import ScriptJob, needs_option
 from test_processes import is_alive
 from test_stopping import kill_agent_and_leave_workers
 
-from rallypoint.impl.agent.workers import guard
+from rallypoint.impl.agent.workers import guard, procfs
 from rallypoint.impl.agent.workers.fencing import Guard
 from rallypoint.impl.agent.workers.guard import RLIMIT_LOCKS
 from rallypoint.impl.agent.workers.hooks import startup_path
@@ -359,11 +359,13 @@ def test_the_guard_finds_an_orphan_although_its_input_ends_before_its_agent_does
 
 
 AGENT = """if True:
-    import os, signal, subprocess, sys, time
+    import os, signal, socket, subprocess, sys, time
     from rallypoint.impl.agent.workers.fencing import Guard
     from rallypoint.impl.agent.workers.processes import WorkerProcesses
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # The tests may run under nohup.
-    processes = WorkerProcesses(guard := Guard())
+    store = socket.create_server(("127.0.0.1", 0))
+    os.environ["MASTER_PORT"] = str(port := store.getsockname()[1])
+    processes = WorkerProcesses(guard := Guard(), port)
     worker = subprocess.Popen(sys.argv[1:], env=os.environ | processes.environment(0), start_new_session=True)
     processes.watch({0: worker.pid}, {})
     exec(input())
@@ -402,6 +404,7 @@ def test_the_end_of_a_wrapped_worker_leaves_no_process_and_no_shared_memory(end)
             block.unlink(missing_ok=True)
 
 
+CONNECT = "import os, socket; store = socket.create_connection(('127.0.0.1', os.environ['MASTER_PORT']))"
 SAYS = "import os, sys, time; os.write(1, f'{sys.argv[1]} {os.getpid()}\\n'.encode()); time.sleep(300)"
 
 
@@ -412,6 +415,7 @@ class WrappedWorker:
         self.folder, self.pids = folder, {}
         (folder / "plain.py").write_text(SAYS)
         (folder / "heavy.py").write_text(f"{LOAD_TORCH}; {SAYS}")
+        (folder / "connected.py").write_text(f"{CONNECT}; {SAYS}")
 
     def start(self, *lines):
         command = [sys.executable, "-c", AGENT, "sh", "-c", "\n".join(lines), sys.executable]
@@ -446,12 +450,12 @@ def test_the_guard_kills_and_logs_what_may_train_and_leaves_a_detached_upload(en
     with closing(WrappedWorker(tmp_path)) as worker:
         worker.start(
             'echo worker $$; "$0" -S plain.py attached &',
-            'setsid "$0" -S plain.py upload &',
+            'setsid "$0" -S heavy.py upload &',
             f"setsid env {HOOKED} plain.py script &",
-            """setsid sh -c 'echo wrapper $$; setsid "$0" -S heavy.py trainer; sleep 300' "$0" & wait""",
+            """setsid sh -c 'echo wrapper $$; setsid "$0" -S connected.py trainer; sleep 300' "$0" & wait""",
         )
         worker.hear(6)
-        worker.let_agent(ENDS[end])
+        worker.let_agent(f"connection = store.accept(); {ENDS[end]}")
         assert worker.is_killed_but_for("upload")
 
 
@@ -502,7 +506,7 @@ def test_a_killed_worker_leaves_no_shared_tensor():
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True) as worker:
         block = Path("/dev/shm" + worker.stdout.readline().strip())
         try:
-            was_loaded = block.is_file() and guard.has_loaded_torch(worker.pid)
+            was_loaded = block.is_file() and procfs.has_loaded_torch(worker.pid)
             round = guard.Round(guard.create_token(), os.getpid())
             round.workers = [worker.pid]
             round.doom(b"the test is over")

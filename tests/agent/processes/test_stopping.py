@@ -155,6 +155,29 @@ def test_a_relaunch_waits_for_a_marked_save_that_writes_nothing():
 
 
 @isolated(120)
+def test_a_relaunch_gives_a_dead_agents_worker_the_shutdown_timeout_of_the_environment():
+    script = """
+        if os.path.exists("began"):
+            sys.exit()
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        open("began", "w").close(), say("training"), time.sleep(999)
+    """
+
+    def prepare():
+        saves.ORPHAN_PAUSE_S, os.environ["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = 0, "1"
+        plan = relaunch.plan_stop_of_orphans
+        relaunch.plan_stop_of_orphans = lambda seconds: plan(seconds) if seconds == 1 else sys.exit(3)
+
+    job = ScriptJob(C10D, "1").runs(script, "")
+    job.start("A", "--rdzv-id=none")
+    (worker,) = job.hears("training")
+    kill_agent_and_leave_workers(job, "A", worker["pid"])
+    job.start("A2", "--rdzv-id=none", prepare=prepare)
+    job.ends(A2=0)
+    assert not is_alive(worker["pid"])
+
+
+@isolated(120)
 def test_an_upload_is_a_sign_of_a_save_and_the_workers_own_traffic_is_not():
     sender = "import socket; s = socket.create_connection(('127.0.0.1', PORT)); s.sendall(bytes(1 << 28))"
     with socket.create_server(("127.0.0.1", 0)) as server:

@@ -30,6 +30,7 @@ from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.dynamic_rendezvous import create_c10d_handler, create_etcd_v2_handler
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
 from rallypoint.impl.etcd_server import EtcdServer, find_free_port
+from rallypoint.model.etcd.worker import Lease
 from rallypoint.model.verdicts import HOLDS
 from rallypoint.testing.processes.child import call_in_fork
 from rallypoint.testing.traces.files import read_runs
@@ -476,6 +477,22 @@ def test_a_question_that_a_join_overtakes_is_not_answered_about_the_old_round(
     handler.next_rendezvous()
     has_joined.set()
     assert question.result(30) == 0
+
+
+@pytest.mark.parametrize("node", ["c10d", "etcd-v2"], indirect=True)
+def test_a_heartbeat_that_hangs_holds_up_none_of_another_handler(node: Node, pool: ThreadPoolExecutor) -> None:
+    handlers = node(2, 2), node(2, 2)
+    hangs, has_renewed, is_over = threading.Event(), threading.Event(), threading.Event()
+    renewals = lambda *_: hangs.set() or is_over.wait(120), lambda *_: has_renewed.set() or True
+    meet(pool, *handlers)
+    try:
+        for handler, renew, event in zip(handlers, renewals, (hangs, has_renewed), strict=True):
+            driver = handler.rendezvous._driver
+            ticket = driver.keeper.hold(mock.Mock(renew=renew), Lease("test", 600), age=600)
+            assert event.wait(60)
+            driver.keeper.release(ticket)
+    finally:
+        is_over.set()
 
 
 def test_a_fork_can_make_any_call_during_a_heartbeat_and_its_parent_stays(node: Node) -> None:
