@@ -34,10 +34,10 @@ def find_cause(model: Model, before: Any, step: Step) -> str:
     node_id = before.workers[step.slot].id
     own_id = f"finds its own id {node_id} in the document" if is_document and f'"{node_id}"' in value else ""
     if reply.startswith("refused"):
-        unnamed = ", and the document does not have the node's id" * is_document
-        return f"The request is refused ({reply.partition(': ')[2]})" + (
-            f", but the node {own_id}" if own_id else unnamed
-        )
+        refused = f"The request is refused ({reply.partition(': ')[2]})"
+        if own_id:
+            return f"{refused}, but the node reads again and {own_id} “{document}”"
+        return refused + ", and a new read does not tell the node that this write has been made" * is_document
     if step.state.store != before.store:
         return "The request succeeds" + f" and leaves the document “{document}”" * is_document
     if isinstance(step.reply, etcd.Snapshot) and step.reply.crowd:

@@ -175,10 +175,10 @@ class Walker(Model):
             return f" {heading}: {constants}." if names else ""
 
         return (
-            f"No {'ordinary ' * bool(offered)}step is left: each {'node' if self._has_nodes else 'client'} waits or "
-            "has ended."
+            f"No {'ordinary ' * bool(offered)}step is left: each {'node' if self._has_nodes else 'client'} has "
+            "finished its call, waits or has ended."
             + listed("Used up", [name for name in spent if budget[name]])
-            + listed("A higher limit would allow a step", [name for name in spent if name in wanted])
+            + listed("A higher limit, given with --set, would allow a step", [name for name in spent if name in wanted])
         )
 
     def _check_properties(self, states: Sequence[Any], run: Sequence[Step]) -> Iterator[dict[str, Any]]:

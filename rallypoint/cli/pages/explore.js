@@ -65,7 +65,7 @@ function showSteps(state) {
 
 function propertyItem(one) {
   const violated = one.first !== null;
-  const notes = [violated && `violated at step ${one.first}`, !one.checked && "not checked here", one.expected && "this configuration exists to violate it"];
+  const notes = [violated && `violated at step ${one.first}`, !one.checked && "not checked here", one.expected && "some run of this configuration violates it"];
   const item = make("details", violated ? "bad" : one.checked ? "" : "unchecked",
     make("summary", "", make("span", "sign", one.name), " ", make("small", "soft", notes.filter(Boolean).join("; "))), make("p", "", one.says));
   item.open = violated;
@@ -89,10 +89,10 @@ function showPath(state) {
     const broken = state.properties.filter(one => one.first === index + 1);
     return make("li", broken.length ? `${step.kind} bad` : step.kind, ...recall(step, index), make("span", "mono", exchange(step)),
       step.rule && fault >= 0 && index > fault ? make("span", "", `Its rule: ${step.rule}`) : "",
-      ...broken.map(one => make("span", "verdict", `This violates ${one.name}. ${one.requirement || one.says}`)));
+      ...broken.map(one => make("span", "verdict", `This violates ${one.name}. ${one.requirement ? `It should not happen, by the requirement ${one.requirement}` : one.says}`)));
   }));
   $("length").textContent = state.path.length === 1 ? "1 step" : `${state.path.length} steps`;
-  $("share").textContent = state["left out"] ? `It stays in the model: ${state["left out"]}.`
+  $("share").textContent = state["left out"] ? `This path cannot be replayed on a real etcd, but the page's address shares it: ${state["left out"]}.`
     : "Save this line as path.json; “rallypoint replay path.json” runs it with real requests on a real etcd.";
   $("text").textContent = state.text;
   $("copy").textContent = "Copy";

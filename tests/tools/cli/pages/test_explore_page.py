@@ -166,16 +166,20 @@ def test_the_page_leads_from_pytorchs_defect_to_our_answer(browser: Browser, ser
     settled(browser, 21)
     assert is_in_view(browser, "#taken .fault")
     assert "gets no reply, so node 0 repeats the request." in text_of(browser, "#taken .fault")
-    assert "the document does not have the node's id" in text_of(browser, "#taken .fault + li")
+    assert "a new read does not tell the node that this write has been made" in text_of(browser, "#taken .fault + li")
     assert "even if it is listed there already" in text_of(browser, "#taken .bad")
-    assert "This violates FinalAllConfirmed. H-CONFIRMED: " in text_of(browser, "#taken .bad")
+    assert "This violates FinalAllConfirmed. It should not happen, by the requirement H-CONFIRMED: " in text_of(
+        browser, "#taken .bad"
+    )
     assert browser.js(FAINT) == []
 
     browser.find_element(By.ID, "ours").click()
     wait_until(browser, lambda: browser.title.startswith("lost-reply,"))
     assert text_of(browser, "#said").endswith("under our rules. It violates no invariant.")
     repetition = text_of(browser, "#taken .fault + li")
-    assert re.search(r"Confirm 0: .* finds its own id 0.0 in the document, so node 0 is now a member", repetition)
+    assert re.search(
+        r"Confirm 0: .* finds its own id 0.0 in the document .*confirmed.*, so node 0 is now a member", repetition
+    )
     assert len(browser.find_elements(By.CSS_SELECTOR, ".card.member")) == 2
     browser.back()
     wait_until(browser, lambda: browser.title.startswith(f"{CONFIG}, step 21:"))
