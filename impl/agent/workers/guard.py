@@ -1,8 +1,7 @@
 """Finds the processes of a round, and kills them when their agent dies or their time is up.
 
-It kills whole sessions: those of the workers and their scripts, and those in which a program is connected to the
-workers' store, with the sessions of its wrappers. Any other session may hold an upload, and stays, as it does in a
-restart. Until it knows the workers, it kills all.
+It kills whole sessions: those of the workers and their scripts, and those in which a program has loaded torch, with the
+sessions of its wrappers. Any other session may hold an upload, and stays. Until it knows the workers, it kills all.
 
 If the agent dies in a stop, the guard lets the processes run until the stop's timeout or the workers' lifetime is over,
 whichever comes first. It passes on a signal that the agent has received and not passed on yet. It sends no other
@@ -28,7 +27,7 @@ workers that run. ``deadline SECONDS`` sets the time, on the clock of ``now``, a
 be ``inf``. The input ends when the agent dies. Two orders take effect only then: ``stop SECONDS`` leaves the
 processes until that time to end by themselves, and ``signal NUMBER PID...`` names the workers that still lack that
 stop's signal. It goes to their process groups. ``scripts PID...`` names the workers with their scripts and wrappers,
-in place of the earlier ones. After ``round 0``, these outlive the agent. ``store PORT`` names the workers' store.
+in place of the earlier ones. After ``round 0``, these outlive the agent.
 Standard output: a line with the round's token, before its processes are killed because of the deadline.
 Standard error: the agent's log, which gets a line for each process that is killed.
 
@@ -89,13 +88,6 @@ class Process(NamedTuple):
     cpu_ticks: int
     ignores_stop_signals: bool = False
     """Whether it ignores or blocks both SIGINT and SIGTERM, as a resource tracker does from its start."""
-
-
-class Connection(NamedTuple):
-    local_port: int
-    remote_port: int
-    unsent_bytes: int
-    """No counter of a process includes what it sends over TCP."""
 
 
 class ProcessFamily:
@@ -180,18 +172,16 @@ class Round:
         """Those of the workers. They still count when a worker has ended."""
         self.script_sessions: set[int] = set()
         """These can change, because an upload counts as a script while it is its worker's only Python program."""
-        self.store_port: int | None = None
         self._killed: set[int] = set()
 
     def doom(self, reason: bytes) -> None:
         """Send SIGKILL to all that may train, but for the cleaners. They then do no more work, but may take seconds.
 
-        The known sessions come first, because a look at the connections of a busy host takes long.
+        The known sessions come first, because a look at the libraries of a hung process may never end.
         """
         self._doom_sessions(reason)
         members = {it.pid: it for it in self.family.list_members(()) if it.is_alive and not self._may_train(it)}
-        connections = read_connections([pid for pid, it in members.items() if not it.is_fork])
-        found = [pid for pid, some in connections.items() if any(it.remote_port == self.store_port for it in some)]
+        found = list(filter(has_loaded_torch, members))
         for pid in found:
             found += {members[pid].parent} & members.keys()
         if found:
@@ -229,23 +219,10 @@ def _log(line: bytes) -> None:
             os.write(2, line)
 
 
-def read_descriptors(pid: int) -> dict[str, str]:
-    paths = {}
-    with suppress(OSError):
-        for name in os.listdir(f"/proc/{pid}/fd"):
-            with suppress(OSError):
-                paths[name] = os.readlink(f"/proc/{pid}/fd/{name}")
-    return paths
-
-
-def read_connections(pids: Collection[int]) -> dict[int, list[Connection]]:
-    connections = {}
-    for name in ("tcp", "tcp6") if pids else ():
-        with suppress(OSError), open(f"/proc/self/net/{name}") as table:
-            for row in map(str.split, table.readlines()[1:]):
-                numbers = row[1].partition(":")[2], row[2].partition(":")[2], row[4].partition(":")[0]
-                connections[f"socket:[{row[9]}]"] = Connection(*(int(each, 16) for each in numbers))
-    return {pid: [connections[it] for it in read_descriptors(pid).values() if it in connections] for pid in pids}
+def has_loaded_torch(pid: int) -> bool:
+    with suppress(OSError), open(f"/proc/{pid}/maps", "rb") as maps:
+        return b"/libtorch" in maps.read()
+    return False
 
 
 def read_variable(pid: int, name: str) -> str:
@@ -421,8 +398,6 @@ def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
                 elif command == b"scripts":
                     round.script_sessions = _read_sessions(scripts := [int(value) for value in values])
                     held = hold_processes(() if round.token else scripts, held)
-                elif command == b"store":
-                    [round.store_port] = map(int, values)
                 elif command == b"stop":
                     [round.stop_deadline] = map(float, values)
                 elif command == b"signal":

@@ -93,8 +93,6 @@ class WorkerProcesses:
         self._family = ProcessFamily(self._token, os.getpid())
         self._guard = round_guard
         self._guard.tell("round", self._token)
-        if store_port is not None:
-            self._guard.tell("store", store_port)
         orphans.adopt_orphans(self._token)
 
     @property
@@ -244,17 +242,20 @@ class WorkerProcesses:
             for it in living
         )
 
-    def _find_trainers(self, members: Sequence[guard.Process]) -> dict[int, list[guard.Connection]]:
+    def _find_trainers(self, members: Sequence[guard.Process]) -> dict[int, list[procfs.Connection]]:
         """Note in the history which of these processes may train. Return the connections that were read for that."""
-        connections = guard.read_connections([it.pid for it in members if it.name != DATA_LOADER_NAME])
+        connections = procfs.read_connections([it.pid for it in members if it.name != DATA_LOADER_NAME])
 
         def describe(process: guard.Process) -> descendants.Process:
             is_attached = process.session in self._sessions and process.pid not in self._pids.values()
             return _describe(process)._replace(
                 is_cleaner=guard.is_cleaner(process.pid),
                 is_attached=is_attached,
-                has_loaded_torch=is_attached and not process.is_fork and procfs.has_loaded_torch(process.pid),
+                has_loaded_torch=is_attached and not process.is_fork and guard.has_loaded_torch(process.pid),
                 uses_store=any(it.remote_port == self._store_port for it in connections.get(process.pid, ())),
+                is_rank=process.session not in self._sessions
+                and procfs.has_process_group(process.pid)
+                and guard.read_variable(process.pid, "MASTER_PORT") == str(self._store_port),
             )
 
         self._hooks.receive()

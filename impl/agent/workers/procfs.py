@@ -3,17 +3,26 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
-from rallypoint.impl.agent.workers.guard import Process, list_processes, read_descriptors, read_process
+from rallypoint.impl.agent.workers.guard import Process, list_processes, read_process
 from rallypoint.model.agent.workers.saves import WrittenFile
 from rallypoint.model.agent.workers.status import Sample, Usage, WorkerStatus
 
 STANDARD_OUTPUTS = ("1", "2")
 KERNEL_FOLDERS = ("/dev/", "/proc/", "/sys/")
 FORK_SERVER_COMMAND = b".forkserver import main;"
+GROUP_THREAD_PREFIXES = (b"pt_gloo_", b"pt_nccl_", b"hccl_watchdog")
+
+
+class Connection(NamedTuple):
+    local_port: int
+    remote_port: int
+    unsent_bytes: int
+    """No counter of a process includes what it sends over TCP."""
 
 
 def catches(pid: int, number: int) -> bool:
@@ -24,6 +33,14 @@ def catches(pid: int, number: int) -> bool:
 def runs_fork_server(pid: int) -> bool:
     """Return whether the process is a fork server of ``multiprocessing``, or a fork of one."""
     return FORK_SERVER_COMMAND in _read_file(pid, "cmdline")
+
+
+def has_process_group(pid: int) -> bool:
+    """Return whether the process has a thread that torch starts for a process group."""
+    with suppress(OSError):
+        names = (_read_file(pid, f"task/{thread}/comm") for thread in os.listdir(f"/proc/{pid}/task"))
+        return any(name.startswith(GROUP_THREAD_PREFIXES) for name in names)
+    return False
 
 
 def read_sample(status: WorkerStatus, pid: int, family: Iterable[int]) -> Sample:
@@ -59,7 +76,7 @@ def find_descendants(pids: Iterable[int]) -> dict[int, list[int]]:
 
 def list_written_files(pid: int) -> Iterator[WrittenFile]:
     """This reads only the kernel's table of descriptors, and so asks no file system anything."""
-    paths = read_descriptors(pid)
+    paths = _read_descriptors(pid)
     outputs = {paths.get(name) for name in STANDARD_OUTPUTS}
     stored_bytes = int(_read_fields(pid, "io").get(b"write_bytes", 0))
     for name, path in paths.items():
@@ -72,8 +89,14 @@ def list_written_files(pid: int) -> Iterator[WrittenFile]:
                 yield WrittenFile(path, position, bool(flags & os.O_APPEND), stored_bytes)
 
 
-def has_loaded_torch(pid: int) -> bool:
-    return b"/libtorch" in _read_file(pid, "maps")
+def read_connections(pids: Collection[int]) -> dict[int, list[Connection]]:
+    connections = {}
+    for table in ("tcp", "tcp6") if pids else ():
+        with suppress(OSError):
+            for row in map(str.split, Path(f"/proc/self/net/{table}").read_text().splitlines()[1:]):
+                numbers = row[1].partition(":")[2], row[2].partition(":")[2], row[4].partition(":")[0]
+                connections[f"socket:[{row[9]}]"] = Connection(*(int(each, 16) for each in numbers))
+    return {pid: [connections[it] for it in _read_descriptors(pid).values() if it in connections] for pid in pids}
 
 
 def read_stored_bytes(pids: Iterable[int]) -> int:
@@ -83,7 +106,7 @@ def read_stored_bytes(pids: Iterable[int]) -> int:
 
 def is_in_marked_save(pid: int) -> bool:
     """Return whether the process is inside ``rallypoint.worker.saving()``, which keeps its own module's file open."""
-    return any(path.endswith("/rallypoint/worker.py") for path in read_descriptors(pid).values())
+    return any(path.endswith("/rallypoint/worker.py") for path in _read_descriptors(pid).values())
 
 
 def list_lineage(pid: int) -> list[Process]:
@@ -97,8 +120,17 @@ def list_lineage(pid: int) -> list[Process]:
 
 def list_held_processes(pid: int) -> list[int]:
     """Return the living processes of which this one has a pidfd, by their ids in the caller's namespace."""
-    held = (int(_read_fields(pid, f"fdinfo/{name}").get(b"Pid", 0)) for name in read_descriptors(pid))
+    held = (int(_read_fields(pid, f"fdinfo/{name}").get(b"Pid", 0)) for name in _read_descriptors(pid))
     return sorted({each for each in held if each > 0})
+
+
+def _read_descriptors(pid: int) -> dict[str, str]:
+    paths = {}
+    with suppress(OSError):
+        for name in os.listdir(f"/proc/{pid}/fd"):
+            with suppress(OSError):
+                paths[name] = os.readlink(f"/proc/{pid}/fd/{name}")
+    return paths
 
 
 def _read_file(pid: int, name: str) -> bytes:

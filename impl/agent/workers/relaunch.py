@@ -12,7 +12,7 @@ from contextlib import closing
 
 from rallypoint.impl.agent.workers import procfs
 from rallypoint.impl.agent.workers.fencing import Guard
-from rallypoint.impl.agent.workers.guard import read_connections, read_variable
+from rallypoint.impl.agent.workers.guard import read_variable
 from rallypoint.impl.agent.workers.hangs import WorkerWatch
 from rallypoint.impl.agent.workers.processes import WorkerProcesses
 from rallypoint.impl.agent.workers.workers import LocalWorkers
@@ -46,7 +46,7 @@ def _list_family(pids: Sequence[int]) -> set[int]:
 def _read_output(pids: Sequence[int]) -> tuple[int, int]:
     """Return the bytes that they and their descendants have stored, and those that they are sending to others."""
     family = _list_family(pids)
-    connections = [each for some in read_connections(family).values() for each in some]
+    connections = [each for some in procfs.read_connections(family).values() for each in some]
     own_ports = {each.local_port for each in connections}  # Their collectives use these.
     unsent_bytes = sum(each.unsent_bytes for each in connections if each.remote_port not in own_ports)
     return procfs.read_stored_bytes(family), unsent_bytes

@@ -39,6 +39,8 @@ class Process(NamedTuple):
     has_loaded_torch: bool = False
     uses_store: bool = False
     """Whether it is connected to the store of the round's workers."""
+    is_rank: bool = False
+    """Whether it has the round's ``MASTER_PORT`` and a process group. A fork does not inherit that group's threads."""
 
 
 class Program(NamedTuple):
@@ -148,7 +150,8 @@ def choose_scripts(programs: Sequence[Program]) -> set[int]:
 def find_trainers(history: SignalHistory, living: Sequence[Process], scripts: Collection[int]) -> SignalHistory:
     """Note in the history which descendants may train.
 
-    * A script, a program that is connected to the workers' store, and the wrappers above these.
+    * A script, a rank, a program that is connected to the workers' store, and the wrappers above these. A rank need
+      not be connected, because the store may have ended.
     * In a worker's session: a copy of the worker, and a program that has loaded torch with its wrappers. What the
       worker's signal handler has started does not count.
     * The children that all these have in their own groups, such as a trainer that a wrapper has started again.
@@ -157,7 +160,8 @@ def find_trainers(history: SignalHistory, living: Sequence[Process], scripts: Co
     earlier = history.earlier.intersection(members)
     attached = [it for it in members.values() if it.is_attached]
     attached = [it for it in attached if it.group not in history.groups or {it.pid, it.parent} & earlier]
-    wrapped = [it.pid for it in members.values() if it.pid in scripts or (it.uses_store and not it.is_fork)]
+    wrapped = [it.pid for it in members.values() if it.pid in scripts or it.is_rank]
+    wrapped += [it.pid for it in members.values() if it.uses_store and not it.is_fork]
     wrapped += [it.pid for it in attached if it.has_loaded_torch and not it.is_fork]
     for pid in wrapped:
         wrapped += {members[pid].parent} & members.keys()

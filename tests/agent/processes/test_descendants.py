@@ -19,7 +19,7 @@ from scripts import ScriptJob, needs_option
 from test_processes import is_alive
 from test_stopping import kill_agent_and_leave_workers
 
-from rallypoint.impl.agent.workers import guard, procfs
+from rallypoint.impl.agent.workers import guard
 from rallypoint.impl.agent.workers.fencing import Guard
 from rallypoint.impl.agent.workers.guard import RLIMIT_LOCKS
 from rallypoint.impl.agent.workers.hooks import startup_path
@@ -150,6 +150,27 @@ def test_a_restart_ends_a_detached_trainer_and_leaves_uploads_and_a_submitted_jo
     for pid in worker["uploads"]:  # Their agent reaps them, although their round is over.
         os.kill(pid, signal.SIGKILL)
     job.until(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in worker["uploads"]))
+    job.touch("finish")
+    job.ends(A=0)
+
+
+@isolated(120)
+def test_a_restart_ends_a_detached_rank_that_is_not_connected_and_leaves_its_forked_upload():
+    script = """
+        if ROUND > 1:
+            say("restarted"), wait_for("finish"), sys.exit()
+        if not os.fork():
+            import torch.distributed as dist
+            os.setsid(), dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+            say("trainer") if os.fork() else (os.setsid(), say("upload"))
+            wait_for("finish"), os._exit(0)
+        wait_for("fail"), os._exit(1)
+    """
+    job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A")
+    (trainer,), (upload,) = job.hears("trainer"), job.hears("upload")
+    job.touch("fail")
+    job.hears("restarted")
+    assert (is_alive(trainer["pid"]), is_alive(upload["pid"])) == (False, True)
     job.touch("finish")
     job.ends(A=0)
 
@@ -359,13 +380,11 @@ def test_the_guard_finds_an_orphan_although_its_input_ends_before_its_agent_does
 
 
 AGENT = """if True:
-    import os, signal, socket, subprocess, sys, time
+    import os, signal, subprocess, sys, time
     from rallypoint.impl.agent.workers.fencing import Guard
     from rallypoint.impl.agent.workers.processes import WorkerProcesses
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # The tests may run under nohup.
-    store = socket.create_server(("127.0.0.1", 0))
-    os.environ["MASTER_PORT"] = str(port := store.getsockname()[1])
-    processes = WorkerProcesses(guard := Guard(), port)
+    processes = WorkerProcesses(guard := Guard())
     worker = subprocess.Popen(sys.argv[1:], env=os.environ | processes.environment(0), start_new_session=True)
     processes.watch({0: worker.pid}, {})
     exec(input())
@@ -404,7 +423,6 @@ def test_the_end_of_a_wrapped_worker_leaves_no_process_and_no_shared_memory(end)
             block.unlink(missing_ok=True)
 
 
-CONNECT = "import os, socket; store = socket.create_connection(('127.0.0.1', os.environ['MASTER_PORT']))"
 SAYS = "import os, sys, time; os.write(1, f'{sys.argv[1]} {os.getpid()}\\n'.encode()); time.sleep(300)"
 
 
@@ -415,7 +433,6 @@ class WrappedWorker:
         self.folder, self.pids = folder, {}
         (folder / "plain.py").write_text(SAYS)
         (folder / "heavy.py").write_text(f"{LOAD_TORCH}; {SAYS}")
-        (folder / "connected.py").write_text(f"{CONNECT}; {SAYS}")
 
     def start(self, *lines):
         command = [sys.executable, "-c", AGENT, "sh", "-c", "\n".join(lines), sys.executable]
@@ -450,12 +467,12 @@ def test_the_guard_kills_and_logs_what_may_train_and_leaves_a_detached_upload(en
     with closing(WrappedWorker(tmp_path)) as worker:
         worker.start(
             'echo worker $$; "$0" -S plain.py attached &',
-            'setsid "$0" -S heavy.py upload &',
+            'setsid "$0" -S plain.py upload &',
             f"setsid env {HOOKED} plain.py script &",
-            """setsid sh -c 'echo wrapper $$; setsid "$0" -S connected.py trainer; sleep 300' "$0" & wait""",
+            """setsid sh -c 'echo wrapper $$; setsid "$0" -S heavy.py trainer; sleep 300' "$0" & wait""",
         )
         worker.hear(6)
-        worker.let_agent(f"connection = store.accept(); {ENDS[end]}")
+        worker.let_agent(ENDS[end])
         assert worker.is_killed_but_for("upload")
 
 
@@ -506,7 +523,7 @@ def test_a_killed_worker_leaves_no_shared_tensor():
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True) as worker:
         block = Path("/dev/shm" + worker.stdout.readline().strip())
         try:
-            was_loaded = block.is_file() and procfs.has_loaded_torch(worker.pid)
+            was_loaded = block.is_file() and guard.has_loaded_torch(worker.pid)
             round = guard.Round(guard.create_token(), os.getpid())
             round.workers = [worker.pid]
             round.doom(b"the test is over")

@@ -13,7 +13,7 @@ from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
 from rallypoint.impl.agent.job.trace import encode_event
 from rallypoint.impl.agent.workers import guard
-from rallypoint.impl.agent.workers.guard import Connection
+from rallypoint.impl.agent.workers.procfs import Connection
 from rallypoint.impl.agent.workers.startup.rallypoint_hook import HOOK_VARIABLE
 from rallypoint.model.agent.job.events import KINDS, Event, Sent, Written
 from rallypoint.model.agent.workers.saves import WrittenFile
@@ -231,7 +231,7 @@ def read_usage(pids: Iterable[int]) -> Usage:
 
 
 def read_connections(pids: Iterable[int]) -> dict[int, list[Connection]]:
-    children = (it for it in map(linux.current_launcher().table.get, pids) if isinstance(it, Leftover))
+    children = (it for it in map(current_agent().table.get, pids) if isinstance(it, Leftover))
     return {it.pid: [Connection(0, int(it.environment["MASTER_PORT"]), 0)] for it in children}
 
 
@@ -252,7 +252,7 @@ STAND_INS: Mapping[str, Mapping[str, object]] = {
         "read_process": read_process,
         "open": open_environment,
         "is_cleaner": lambda pid: False,
-        "read_connections": read_connections,
+        "has_loaded_torch": lambda pid: True,
         "hold_processes": lambda pids, held: [],
     },
     "rallypoint.impl.agent.workers.hooks": {"WorkerHooks": WorkerHooks},
@@ -262,9 +262,10 @@ STAND_INS: Mapping[str, Mapping[str, object]] = {
     },
     "rallypoint.impl.agent.workers.procfs": {
         "catches": catches,
+        "has_process_group": lambda pid: False,
         "read_sample": lambda status, *_: Sample(status),
         "read_usage": read_usage,
-        "has_loaded_torch": lambda pid: True,
+        "read_connections": read_connections,
         "list_held_processes": lambda pid: [],
         "list_written_files": list_written_files,
     },
