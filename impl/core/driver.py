@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from typing import Any, Generic, Protocol, TypeVar
 
 from rallypoint.impl.core import interruption
-from rallypoint.impl.core.leases import KEEPER, LeaseRenewer
+from rallypoint.impl.core.leases import LeaseKeeper, LeaseRenewer
 from rallypoint.impl.core.outage import OutageMemory
 from rallypoint.impl.core.owner import get_logger, note_closed_run
 from rallypoint.impl.core.policy import Consultation
@@ -101,13 +101,13 @@ class ProtocolDriver(Generic[R, W]):
     waits: tuple[type, ...]
     """The kinds of requests that wait for other nodes."""
 
-    def __init__(self, client: Client, rules: R, machine: Machine[R, W], nobody: W) -> None:
+    def __init__(self, client: Client, rules: R, machine: Machine[R, W], nobody: W, keeper: LeaseKeeper) -> None:
         self.worker = self._idle_state = nobody
         self.client = client
         self.rules = rules
         self.machine = machine
         self.consultation = Consultation()
-        self.keeper = KEEPER
+        self.keeper = keeper
         self._tickets: dict[Any, int] = {}
         self.cut_off = ""
         """Why nothing answers at the moment."""

@@ -14,9 +14,11 @@ import math
 import os
 import threading
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from rallypoint.impl.core.interruption import Interrupted, Interruption, interrupted_by
 from rallypoint.model.errors import Unavailable, UnusableError
 
 logger = logging.getLogger(__name__)
@@ -64,6 +66,7 @@ class LeaseKeeper:
         self._condition = threading.Condition()
         self._held: dict[int, _HeldLease] = {}
         self._thread: threading.Thread | None = None
+        self._interruption = Interruption()
 
     def hold(self, client: LeaseRenewer, lease: Lease, age: float = 0.0) -> int:
         """Keep ``lease`` alive, whose TTL began at most ``age`` seconds ago. Returns a ticket for ``release``."""
@@ -83,8 +86,9 @@ class LeaseKeeper:
             self._condition.notify()
 
     def wait_for_end(self, timeout: float) -> None:
-        """If no lease is held any more, wait until the thread has ended, and with it the last renewal."""
+        """If no lease is held any more, interrupt the last renewal, and wait until the thread has ended."""
         if (thread := self._thread) is not None and not self._held:
+            self._interruption.set(is_urgent=True)
             thread.join(timeout)
 
     def lost(self, ticket: int) -> bool:
@@ -95,8 +99,9 @@ class LeaseKeeper:
     def _run(self) -> None:
         while (task := self._wait_for_due_lease()) is not None:
             ticket, held = task
-            wait = self._renew(ticket, held)
-            held.due = time.monotonic() + wait
+            with suppress(Interrupted), interrupted_by(self._interruption):
+                wait = self._renew(ticket, held)
+                held.due = time.monotonic() + wait
 
     def _wait_for_due_lease(self) -> tuple[int, _HeldLease] | None:
         """The next lease that is due; None when nothing is held any more."""
@@ -105,6 +110,7 @@ class LeaseKeeper:
                 ticket, held = min(leases.items(), key=lambda item: item[1].due)
                 wait = held.due - time.monotonic()
                 if wait <= 0:
+                    self._interruption = Interruption()
                     return ticket, held
                 self._condition.wait(min(wait, MAX_WAIT_S))
             self._thread = None
@@ -139,7 +145,17 @@ class LeaseKeeper:
         return max(MIN_PAUSE_S, began + lease.ttl / 3 - time.monotonic())
 
 
-KEEPER = LeaseKeeper()
-"""The keeper of this process's leases in etcd."""
+_keepers: dict[tuple[tuple[str, int], ...], LeaseKeeper] = {}
 
-os.register_at_fork(after_in_child=KEEPER.forget)
+
+def keeper_of(endpoints: tuple[tuple[str, int], ...]) -> LeaseKeeper:
+    """Return the keeper of this process's leases in one etcd. If that hangs, it holds up no lease in another."""
+    return _keepers.setdefault(endpoints, LeaseKeeper())
+
+
+def _forget_leases() -> None:
+    for keeper in _keepers.values():
+        keeper.forget()
+
+
+os.register_at_fork(after_in_child=_forget_leases)

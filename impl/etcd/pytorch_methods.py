@@ -16,7 +16,7 @@ from typing import Any
 
 from torch.distributed.elastic.rendezvous import RendezvousStateError, RendezvousTimeoutError
 
-from rallypoint.impl.core.leases import KEEPER
+from rallypoint.impl.core.leases import LeaseKeeper
 from rallypoint.impl.core.options import parse_ttl
 from rallypoint.impl.core.owner import get_logger
 from rallypoint.impl.core.rendezvous import Rendezvous
@@ -72,12 +72,12 @@ class Phase:
 class _RenewalStop(threading.Event):
     """An event that releases a lease when it is set."""
 
-    def __init__(self, ticket: int) -> None:
+    def __init__(self, keeper: LeaseKeeper, ticket: int) -> None:
         super().__init__()
-        self._ticket = ticket
+        self._keeper, self._ticket = keeper, ticket
 
     def set(self) -> None:
-        KEEPER.release(self._ticket)
+        self._keeper.release(self._ticket)
         super().set()
 
 
@@ -156,7 +156,8 @@ class PyTorchMethods(Rendezvous[Worker]):
     def setup_lease_renewal(self, full_path: str, ttl: int) -> threading.Event:
         """Renew a key's TTL until the returned event is set or the key is gone. etcd 3.5 cannot renew a directory."""
         lease = Lease(checked_key(joined_key(full_path)), parse_ttl("ttl", ttl))
-        return _RenewalStop(KEEPER.hold(EtcdV2(self._http, ""), lease, age=lease.ttl))
+        keeper = self._driver.keeper
+        return _RenewalStop(keeper, keeper.hold(EtcdV2(self._http, ""), lease, age=lease.ttl))
 
     def _call_etcd(self, method: str, key: str, params: dict[str, str]) -> Answer | Refusal:
         deadline = self._deadline_after(self._request_timeout)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from rallypoint.impl.core.leases import KEEPER
+from rallypoint.impl.core.leases import keeper_of
 from rallypoint.impl.etcd3.client import EtcdV3, lease_id
 from rallypoint.impl.transport.etcd_endpoints import EtcdUnavailable
 from rallypoint.model.errors import UnusableError
@@ -22,6 +22,7 @@ class JobLease:
 
     def __init__(self, client: EtcdV3, name: str, ttl: float) -> None:
         self._client = client
+        self._keeper = keeper_of(client.http.access.endpoints)
         self.name = name
         self._lease = Lease(name, ttl)
         self._ticket: int | None = None
@@ -35,13 +36,13 @@ class JobLease:
 
     def hold(self) -> None:
         """Keep the lease alive, whoever makes it."""
-        if self._ticket is None or KEEPER.lost(self._ticket):
+        if self._ticket is None or self._keeper.lost(self._ticket):
             self.release()
-            self._ticket = KEEPER.hold(self._client, self._lease)
+            self._ticket = self._keeper.hold(self._client, self._lease)
 
     def release(self) -> None:
         if self._ticket is not None:
-            KEEPER.release(self._ticket)
+            self._keeper.release(self._ticket)
         self._ticket = None
 
 
@@ -55,6 +56,7 @@ class RoundLeases:
 
     def __init__(self, client: EtcdV3, name: str, rank: int) -> None:
         self._client = client
+        self._keeper = keeper_of(client.http.access.endpoints)
         self.name = name
         self._rank = rank
         self._names = [name, *(f"{name}#{place}" for place in range(1, ROUND_LEASES))]
@@ -73,7 +75,7 @@ class RoundLeases:
 
     def hold(self) -> None:
         """Renew each lease three times per TTL. They take turns, so that they never hold up the node's own lease."""
-        self._ticket = KEEPER.hold(self, Lease(self.name, STORE_TTL_S / ROUND_LEASES))
+        self._ticket = self._keeper.hold(self, Lease(self.name, STORE_TTL_S / ROUND_LEASES))
 
     def renew(self, _: Lease, deadline: float) -> bool:
         """Renew the next lease, if it exists. After a failure, it is the next one again."""
@@ -84,4 +86,4 @@ class RoundLeases:
 
     def release(self) -> None:
         if self._ticket is not None:
-            KEEPER.release(self._ticket)
+            self._keeper.release(self._ticket)

@@ -168,6 +168,13 @@ def test_a_node_that_cannot_ask_etcd_at_its_arrival_waits_for_it_and_does_not_jo
     assert not play.did(do.Join)
 
 
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_a_node_whose_first_read_has_timed_out_probes_etcd_and_then_finds_out_whether_it_has_come_late(is_closed):
+    play = Play(phases.Arriving(), make_node(), is_closed=is_closed, answers={do.ReadRecord: events.Failed(OUTAGE)})
+    play.run(do.ProbeStore).script.answers.clear()
+    assert play.run(do.Join).node.came_late == is_closed
+
+
 @pytest.mark.parametrize(
     ("answer", "trouble"),
     [

@@ -7,7 +7,7 @@ from time import monotonic
 from types import SimpleNamespace
 from typing import Any
 
-from rallypoint.impl.core.leases import KEEPER
+from rallypoint.impl.core.leases import LeaseKeeper
 
 MOMENT_S = 0.2
 
@@ -43,16 +43,16 @@ class Clock:
         run._on_step = skipping
 
 
-def renew_now(ticket: int) -> list[bool]:
+def renew_now(keeper: LeaseKeeper, ticket: int) -> list[bool]:
     """Make the next renewal of a lease due. The returned list gets etcd's answers to all renewals from now on."""
-    held, answers = KEEPER._held[ticket], []
+    held, answers = keeper._held[ticket], []
     renew = held.client.renew
 
     def noted(*request: Any) -> bool:
         answers.append(renew(*request))
         return answers[-1]
 
-    with KEEPER._condition:
+    with keeper._condition:
         held.client, held.due = SimpleNamespace(renew=noted), 0
-        KEEPER._condition.notify()
+        keeper._condition.notify()
     return answers

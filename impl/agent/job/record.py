@@ -15,6 +15,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
+from datetime import timedelta
 from itertools import product
 from typing import Any, NamedTuple, TypeVar
 
@@ -25,6 +26,7 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError, Rend
 from rallypoint.impl.agent.job.trace import JobTrace
 from rallypoint.impl.core.cleanup import discard_keys
 from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, ChangeNotifier, rendezvous_errors
+from rallypoint.impl.transport.latency import PROBE_TIMEOUT_S
 from rallypoint.model.agent.job import marks
 from rallypoint.model.agent.job.commands import Answer
 from rallypoint.model.agent.job.events import Event, Sent, Written
@@ -74,6 +76,15 @@ class JobStore:
         with rendezvous_errors(_CANNOT_READ):
             self._record = decode_record(self._record_text)
         return self._record
+
+    def probe(self) -> None:
+        """Make a request with a longer timeout. No other thread may use the store meanwhile."""
+        usual = self._store.timeout
+        self._store.set_timeout(timedelta(seconds=PROBE_TIMEOUT_S))
+        try:
+            self._read(JOB_RECORD_KEY)
+        finally:
+            self._store.set_timeout(usual)
 
     def trace(self, event: Event) -> None:
         """Record the event, if this agent is traced."""

@@ -27,6 +27,7 @@ from rallypoint.model.agent.job.machine.actions import (
     MarkDead,
     MarkStopped,
     PostRefusal,
+    ProbeStore,
     ReadClosed,
     ReadEvidence,
     ReadExitBarrier,
@@ -80,6 +81,8 @@ def perform_on_keys(action: KeyAction, job: JobStore, rendezvous: AnyRendezvous)
         case ReadRecord():
             asked_at = time.monotonic()
             return RecordRead(job.read_record(), asked_at)
+        case ProbeStore():
+            job.probe()
         case AwaitNotification(seconds):
             job.await_change(seconds)
         case ReplaceRecord(before, after):

@@ -87,7 +87,7 @@ def test_a_call_that_the_simulation_does_not_control_fails_the_run_even_if_it_is
 def test_each_process_has_its_own_global_variables():
     with SimulatedCluster(JobSpec(BACKENDS[0], 1, 1)) as cluster:
         leases = cluster.program.module("rallypoint.impl.core.leases")
-        assert cluster.call(lambda: leases.KEEPER) is not cluster.call(lambda: leases.KEEPER)
+        assert cluster.call(lambda: leases.keeper_of(())) is not cluster.call(lambda: leases.keeper_of(()))
 
 
 def test_threads_switch_between_two_blocking_calls():

@@ -15,7 +15,7 @@ import pytest
 from timing import renew_now
 
 from rallypoint.defects.stage import wait_until
-from rallypoint.impl.core.leases import KEEPER
+from rallypoint.impl.core.leases import keeper_of
 from rallypoint.impl.etcd.client import EtcdV2
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvous
 from rallypoint.impl.etcd_server import EtcdServer
@@ -75,10 +75,11 @@ def test_a_request_under_way_at_the_fork_does_not_stop_the_child(http: EtcdHttp,
 
 
 def test_no_ticket_is_given_twice(http: EtcdHttp, prefix: str) -> None:
-    tickets = [KEEPER.hold(EtcdV2(http, ""), Lease(joined_key(prefix, key), 60)) for key in "abc"]
-    child = call_in_fork(lambda: KEEPER.hold(EtcdV2(http, ""), Lease(joined_key(prefix, "d"), 60)))
+    keeper = keeper_of(http.access.endpoints)
+    tickets = [keeper.hold(EtcdV2(http, ""), Lease(joined_key(prefix, key), 60)) for key in "abc"]
+    child = call_in_fork(lambda: keeper.hold(EtcdV2(http, ""), Lease(joined_key(prefix, "d"), 60)))
     for ticket in tickets:
-        KEEPER.release(ticket)
+        keeper.release(ticket)
     assert child not in tickets
 
 
@@ -115,7 +116,7 @@ def test_a_child_renews_its_leases_with_a_keeper_of_its_own(member: EtcdRendezvo
     def held() -> bool:
         driver = member._driver
         driver._hold_leases(tuple(driver._tickets))
-        return bool(driver._tickets) and set(driver._tickets.values()) <= set(KEEPER._held)
+        return bool(driver._tickets) and set(driver._tickets.values()) <= set(driver.keeper._held)
 
     assert call_in_fork(held) is True
 
@@ -139,7 +140,7 @@ def test_an_inherited_driver_keeps_the_childs_own_leases(
         lease = run._worker.lease
         assert lease is not None
         [ticket] = run._driver._tickets.values()
-        renewals = renew_now(ticket)
+        renewals = renew_now(run._driver.keeper, ticket)
         assert wait_until(lambda: renewals == [True], 20), renewals
         return isinstance(run._driver.client.perform(model.Get(lease), soon()), model.Done)
 

@@ -30,7 +30,6 @@ from torch.distributed.elastic.rendezvous import (
 )
 
 from rallypoint.defects.stage import wait_until
-from rallypoint.impl.core.leases import KEEPER
 from rallypoint.impl.core.worker_store import WorkerStore
 from rallypoint.impl.etcd import rendezvous as etcd_run
 from rallypoint.impl.etcd3 import rendezvous as etcd3_run
@@ -398,8 +397,8 @@ def test_a_member_survives_an_outage_that_is_shorter_than_its_ttl(
     assert member.next_rendezvous().rank == 0
     [ticket] = member._rdzv_impl._driver._tickets.values()
     own_etcd.kill()
-    renewals = renew_now(ticket)
-    assert wait_until(lambda: KEEPER._held[ticket].cut_off, 20)
+    renewals = renew_now(member._rdzv_impl._driver.keeper, ticket)
+    assert wait_until(lambda: member._rdzv_impl._driver.keeper._held[ticket].cut_off, 20)
     with monkeypatch.context() as patch:
         for module in (etcd_run, etcd3_run):
             patch.setattr(module, "POLL_TIMEOUT_S", 0.3)

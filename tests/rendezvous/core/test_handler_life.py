@@ -25,7 +25,7 @@ from torch.distributed.elastic.rendezvous import RendezvousClosedError, Rendezvo
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
 from rallypoint.defects.stage import wait_until
-from rallypoint.impl.core import worker_store
+from rallypoint.impl.core import interruption, worker_store
 from rallypoint.impl.core.trace import TRACE_VARIABLE
 from rallypoint.impl.dynamic_rendezvous import create_c10d_handler, create_etcd_v2_handler
 from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
@@ -493,6 +493,39 @@ def test_a_heartbeat_that_hangs_holds_up_none_of_another_handler(node: Node, poo
             driver.keeper.release(ticket)
     finally:
         is_over.set()
+
+
+def test_a_shutdown_ends_a_renewal_that_still_waits(node: Node) -> None:
+    handler, waits, threads = node(1, 1), threading.Event(), []
+
+    def renew(*_: object) -> None:
+        threads.append(threading.current_thread()), waits.set(), interruption.sleep(600)
+
+    handler.next_rendezvous()
+    keeper = handler.rendezvous._driver.keeper
+    ticket = keeper.hold(mock.Mock(renew=renew), Lease("test", 600), age=600)
+    assert waits.wait(60)
+    keeper.release(ticket)
+    handler.shutdown()
+    assert wait_until(lambda: not threads[0].is_alive(), 60)
+
+
+@pytest.mark.parametrize("node", ["c10d", "etcd-v2"], indirect=True)
+def test_no_thread_of_a_fork_uses_the_client_of_its_parent(node: Node) -> None:
+    handler = node(1, 1)
+    handler.next_rendezvous()
+    run, began, asked = handler.rendezvous, threading.Event(), threading.Event()
+    register = run._register
+
+    def ask_in_two_threads() -> bool:
+        run._register = lambda name: (began.set(), asked.wait(1), register(name))[-1]
+        run._driver.client.is_closed = mock.Mock(side_effect=AssertionError("this client is the parent's"))
+        with ThreadPoolExecutor(1) as threads:
+            first = threads.submit(handler.is_closed)
+            began.wait(60)
+            return any([handler.is_closed(), asked.set(), first.result(60)])
+
+    assert call_in_fork(ask_in_two_threads) is False
 
 
 def test_a_fork_can_make_any_call_during_a_heartbeat_and_its_parent_stays(node: Node) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 import time
+from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
@@ -51,6 +53,17 @@ def test_a_released_lease_is_not_reported_as_lost(
     assert keeper.lost(lost)
     assert "given-up is lost" not in caplog.text
     keeper.release(lost)
+
+
+def test_an_etcd_that_hangs_holds_up_no_lease_in_another() -> None:
+    hangs, has_renewed, is_over = threading.Event(), threading.Event(), threading.Event()
+    renewals = lambda *_: hangs.set() or is_over.wait(120), lambda *_: has_renewed.set() or True
+    with ExitStack() as stack:
+        stack.callback(is_over.set)
+        for port, renew, event in zip((1, 2), renewals, (hangs, has_renewed), strict=True):
+            keeper = leases.keeper_of((("127.0.0.1", port),))
+            stack.callback(keeper.release, keeper.hold(SimpleNamespace(renew=renew), Lease("/key", 600), age=600))
+            assert event.wait(60)
 
 
 def test_a_late_reply_does_not_put_off_the_next_renewal(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -106,6 +106,11 @@ class ReadRecord(KeyAction):
 
 
 @dataclass(frozen=True)
+class ProbeStore(KeyAction):
+    """Wait longer than usual for any reply. If that is slow, the following requests get more time, too."""
+
+
+@dataclass(frozen=True)
 class ReplaceRecord(KeyAction):
     """Compare and set. It is answered by ``RecordReplaced``."""
 

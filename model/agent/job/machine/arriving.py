@@ -11,11 +11,14 @@ from rallypoint.model.agent.job.machine.actions import (
     InspectMachine,
     Log,
     MarkDead,
+    ProbeStore,
     ReadClosed,
     ReadRecord,
     ReadRound,
+    Retried,
+    RetriedOnce,
 )
-from rallypoint.model.agent.job.machine.common import queue, read_patiently
+from rallypoint.model.agent.job.machine.common import RETRY_PAUSE_S, queue
 from rallypoint.model.agent.job.machine.events import (
     ClosedRead,
     Done,
@@ -27,12 +30,14 @@ from rallypoint.model.agent.job.machine.events import (
     Returned,
     RollCalled,
     RoundRead,
+    Woken,
 )
 from rallypoint.model.agent.job.machine.phases import Arriving, ComparingOptions, Inspecting
 from rallypoint.model.agent.job.machine.refusing import describe_other_options
-from rallypoint.model.agent.job.machine.state import NodeState, Ready, Setup, enter, fail, finish, perform
+from rallypoint.model.agent.job.machine.state import NodeState, Ready, Setup, enter, fail, finish, perform, sleep
 from rallypoint.model.agent.job.machine.values import Problem, Trouble
 from rallypoint.model.agent.job.record import ENDED, FINISHING, RUNNING, Member
+from rallypoint.model.agent.job.state import NO_RECORD
 
 MAX_LOCAL_MEMBERS = 8  # So many earlier agents on this machine are reported.
 
@@ -42,16 +47,18 @@ def step_arriving(phase: Arriving, event: Event, node: NodeState, now: float) ->
     setup = node.setup
     match event:
         case Entered():
-            return perform(phase, node._replace(joining_since=now), read_patiently(node, ReadRecord()))
+            return perform(phase, node._replace(joining_since=now), RetriedOnce(ReadRecord()))
+        case Woken():
+            return perform(Arriving(), node._replace(predecessor=NO_RECORD), RetriedOnce(ReadRecord()))
         case RecordRead(record):
-            return perform(Arriving(record), node, read_patiently(node, ReadClosed()))
+            return perform(Arriving(record), node, RetriedOnce(ReadClosed()))
         case ClosedRead(is_closed):
             node = node._replace(came_late=is_closed)
             if not phase.record.job_id:
                 return enter(Inspecting(phase), node, "no job has run under this id")
             if phase.record.phase in ENDED:
                 node = node._replace(predecessor=phase.record)
-            return perform(phase, node, read_patiently(node, ReadRound(phase.record, living=True)))
+            return perform(phase, node, RetriedOnce(ReadRound(phase.record, living=True)))
         case RoundRead() if not phase.has_compared_options and describe_other_options(setup, event):
             comparing = ComparingOptions(Arriving(phase.record, has_compared_options=True), now, now)
             return enter(comparing, node, "the recorded job has other options")
@@ -60,8 +67,12 @@ def step_arriving(phase: Arriving, event: Event, node: NodeState, now: float) ->
         case RollCalled(call, living):
             finished_before = call is not None and has_finished_and_left(setup.label, call, living)
             return enter(Inspecting(phase), node._replace(finished_before=finished_before), "the job is finishing")
-        case Failed(Problem(Trouble.UNREACHABLE)) if phase.has_compared_options or not setup.store_outlives_job:
-            return enter(Inspecting(phase), node, "the store may come later")
+        case Failed(Problem(Trouble.UNREACHABLE)) if not setup.store_outlives_job:
+            return enter(Inspecting(phase), node, "the store's host may start later")
+        case Failed(Problem(Trouble.UNREACHABLE)) if (left_s := node.joining_since + node.limits.join_s - now) > 0:
+            return perform(phase, node, Retried(ProbeStore(), left_s))
+        case Done():
+            return sleep(phase, node, now + RETRY_PAUSE_S, "etcd has answered")
         case Returned():
             return queue(node, "it is new", is_standby=False)
     return None
@@ -74,7 +85,7 @@ def _assess_job(phase: Arriving, found: RoundRead, node: NodeState) -> Ready:
     if record.phase in ENDED or not found.living:
         return enter(Inspecting(phase), node._replace(predecessor=record), "the last job has ended or died out")
     if record.phase == FINISHING:
-        return perform(phase, node, read_patiently(node, CallRoll(roster.members, found.living)))
+        return perform(phase, node, RetriedOnce(CallRoll(roster.members, found.living)))
     if record.phase == RUNNING:
         if node.rules.runs_other_command(setup.launch, roster.launches, is_relaunch=False):
             return fail(phase, node, Trouble.OTHER_COMMAND, messages.OTHER_COMMAND)

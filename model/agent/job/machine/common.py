@@ -86,11 +86,6 @@ def fail_as_ended(phase: Phase, node: NodeState, record: Record) -> Ready:
     return Ready(phase, node, event=Failed(problem), reason=f"the job has {record.phase}")
 
 
-def read_patiently(node: NodeState, action: Action) -> Action:
-    """Return the action with its retries. etcd is worth waiting for, but an absent TCPStore has lost its data."""
-    return Retried(action, node.limits.join_s) if node.setup.store_outlives_job else RetriedOnce(action)
-
-
 def close_run(node: NodeState, outcome: str, *, names_outcome: bool = True) -> Action:
     """Return the action that closes the run, with its retries.
 

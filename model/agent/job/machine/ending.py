@@ -26,7 +26,6 @@ from rallypoint.model.agent.job.machine.common import (
     end_outage,
     end_work,
     order_stop,
-    read_patiently,
     reconsider_predecessor,
     ride_out,
 )
@@ -152,7 +151,8 @@ def step_failing(phase: Failing, event: Event, node: NodeState, now: float) -> R
 
 def step_shut_out(phase: ShutOut, event: Event, node: NodeState, now: float) -> Ready | None:
     def read(action: Action) -> Ready:
-        return perform(phase, node, read_patiently(node, action))
+        is_worth_waiting = node.setup.store_outlives_job
+        return perform(phase, node, Retried(action, node.limits.join_s) if is_worth_waiting else RetriedOnce(action))
 
     match event:
         case Entered() if phase.problem.kind is Trouble.JOB_ENDED and _knows_own_store(node):
