@@ -93,12 +93,15 @@ class Recording:
     def _history(self, node: HandlerNode, source: Source) -> History:
         """Return a node's trace, with a kill at each of its departures.
 
-        For the model, a node dies when it leaves, and is a new one when it joins again.
+        For the model, a node dies when it leaves, and is a new one when it joins again. After Ctrl-C, a call can
+        return before the request that it has interrupted is recorded, so that request still comes before the kill.
         """
         history = self._protocol.complete_trace(source)
         source.lines[:] = list(accumulate(source.lines, max))  # An unanswered request stands later than its line.
         for line in sorted({lengths.get(source.path, 0) for lengths in self._departures[node]} - {0}):
             position = bisect_right(source.lines, line)
+            if position < len(history) and isinstance(last := history[position], Record) and last.reply is None:
+                line, position = source.lines[position], position + 1
             history.insert(position, Killed(sum(isinstance(item, Record) for item in history[:position])))
             source.lines.insert(position, line)
         return history
