@@ -101,7 +101,7 @@ class Recording:
         for line in sorted({lengths.get(source.path, 0) for lengths in self._departures[node]} - {0}):
             position = bisect_right(source.lines, line)
             if position < len(history) and isinstance(last := history[position], Record) and last.reply is None:
-                line, position = source.lines[position], position + 1
+                position += 1
             history.insert(position, Killed(sum(isinstance(item, Record) for item in history[:position])))
-            source.lines.insert(position, line)
+            source.lines.insert(position, max([line, *source.lines[:position]]))
         return history
