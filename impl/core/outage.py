@@ -18,6 +18,8 @@ logger = get_logger(__name__)
 
 POLL_TIMEOUT_S = 2.0  # For a request that an agent repeats anyway, and that must not keep it from its workers.
 
+PROBE_TIMEOUT_S = 5.0  # seconds for the request that tells a slow store from one that hangs
+
 _T = TypeVar("_T")
 
 

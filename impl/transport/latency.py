@@ -15,7 +15,6 @@ REQUESTS_PER_OPERATION = 6  # The longest is a write that has to log in and to m
 MAX_SLACK_S = 20.0  # No deadline grows by more, however slow the replies are.
 MEMORY_S = 30.0  # A slow reply extends the deadlines for this long.
 LATENCY_AFTER_TIMEOUT_S = 0.5
-PROBE_TIMEOUT_S = 5.0  # seconds for the request that tells a slow store from one that hangs
 
 
 class Latency:

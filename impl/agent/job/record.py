@@ -25,8 +25,8 @@ from torch.distributed.elastic.rendezvous import RendezvousConnectionError, Rend
 
 from rallypoint.impl.agent.job.trace import JobTrace
 from rallypoint.impl.core.cleanup import discard_keys
+from rallypoint.impl.core.outage import PROBE_TIMEOUT_S
 from rallypoint.impl.core.rendezvous import JOB_RECORD_KEY, ChangeNotifier, rendezvous_errors
-from rallypoint.impl.transport.latency import PROBE_TIMEOUT_S
 from rallypoint.model.agent.job import marks
 from rallypoint.model.agent.job.commands import Answer
 from rallypoint.model.agent.job.events import Event, Sent, Written
