@@ -90,7 +90,7 @@ def test_a_recorded_run_replays_unless_it_was_altered(flaw, line, is_reachable):
         assert (step.link is not None, ready.node.link.node_id) == (number == 1, "id" if number else "")
         steps.append(step._replace(event=json.loads(json.dumps(step.event))))
         results.append((number, event, last := ready))
-    flaws: dict[str, Any] = {"reason": "other", "phase": "Exited", "checksum": 0, "event": {"Woken": []}}
+    flaws: dict[str, Any] = {"reason": "other", "phase": "Exited", "checksum": 0, "event": {"WaitEnded": [None]}}
     steps[line] = steps[line]._replace(**{name: value for name, value in flaws.items() if name == flaw})
     try:
         replayed = list(recording.replay(Began(recording.VERSION, recording.to_json(setup)), enumerate(steps)))
