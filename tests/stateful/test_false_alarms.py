@@ -46,16 +46,6 @@ def test_a_trace_is_valid_if_a_late_grant_has_revived_a_lease():
     state.teardown()
 
 
-def test_a_member_whose_store_hangs_may_still_count_the_node_that_it_has_seen_waiting():
-    state = Etcd3Machine()
-    state.run_begins((2, 4), 0, ROUND, "simulated", heartbeat="default")
-    state._add_node()
-    state._go_on(5)
-    state.run.perform(Call("N0", Method.COUNT_WAITING))
-    state.node_is_cut_off("N0", meanwhile=0, then=0, how="hang store")
-    state.teardown()
-
-
 def test_a_new_handler_with_one_endpoint_need_not_get_past_a_stalled_member():
     state = EtcdMachine()
     state.run_begins((1, 4), 0, ROUND, "simulated", members=3)

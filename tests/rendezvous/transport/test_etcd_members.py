@@ -59,12 +59,12 @@ class MemberRequest(BaseHTTPRequestHandler):
             said["members"] = [{"clientURLs": [url]} for url in member.advertised]
         if self.path.startswith("/v3"):
             said["header"] = {"cluster_id": member.cluster_id}
-        if self.path == "/v3/cluster/member/list" and "Authorization" not in self.headers:  # From etcd 3.5.28 on.
-            said = {"code": 3, "message": "etcdserver: user name is empty"}
-        body = json.dumps(said).encode() if member.status == 200 else b""
+        is_refused = self.path == "/v3/cluster/member/list" and "Authorization" not in self.headers  # etcd 3.5.28 on
+        status = 400 if is_refused and member.status == 200 else member.status
+        body = json.dumps(said).encode() if status == 200 else b""
         if self.path.endswith("/machines"):
             body = ", ".join(member.advertised).encode()
-        self.send_response(member.status)
+        self.send_response(status)
         self.send_header("X-Etcd-Cluster-Id", member.cluster_id)
         self.send_header("Location", "https://root:secret@elsewhere:2379/path?secret")
         self.send_header("Content-Length", str(len(body)))
