@@ -307,6 +307,18 @@ def test_a_member_must_report_waiting_nodes_exactly_when_a_new_round_is_needed(s
     assert [answer(0, is_cut_off=True), answer(1, is_cut_off=True)] == ["", "ToldForNothing"]
 
 
+@pytest.mark.parametrize(("seconds", "verdict"), [(5, ""), (20, "ToldForNothing")])
+def test_a_member_that_is_cut_off_may_answer_from_its_last_read_until_it_must_have_noticed_that(seconds, verdict):
+    story = Story()
+    story.protocol.answer_lag_s = 2
+    node = story.join(story.node())
+    story.find(FINAL, ["/a"])
+    story.inject(FaultKind.HANG_STORE, node)
+    story.now += seconds
+    story.poll(node, 1)
+    assert story.verdict == verdict
+
+
 def test_members_of_a_closed_round_finish_their_work_whatever_comes_later():
     story = Story()
     story.close(node := story.join(story.node()))

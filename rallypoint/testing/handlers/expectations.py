@@ -9,7 +9,7 @@ from rallypoint.testing.cluster import NodeKind
 from rallypoint.testing.handlers import events as on
 from rallypoint.testing.handlers.events import CLOSED, FINAL, QUESTIONS
 from rallypoint.testing.handlers.history import HandlerHistory
-from rallypoint.testing.handlers.margins import JUST_BEFORE_S, OLD_STORE_LASTS_S, QUICK_S, RETRY_S
+from rallypoint.testing.handlers.margins import HANG_LAG_S, JUST_BEFORE_S, OLD_STORE_LASTS_S, QUICK_S, RETRY_S
 from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.linearizability import Operation, find_unexplained
 from rallypoint.testing.schedule import Ending, Method
@@ -44,7 +44,8 @@ def must_rejoin(history: HandlerHistory, end: on.Ended) -> bool | None:
     if not end.node.is_cut_off:
         return by_store
     # A node goes on saying that its run is closed, and answers from its last read until it notices the outage.
-    return None if history.closed_rounds or (history.protocol.answer_lag_s and by_store is not False) else False
+    may_not_know = history.protocol.answer_lag_s and end.call.time < end.node.cut_off_at + HANG_LAG_S
+    return None if history.closed_rounds or (may_not_know and by_store is not False) else False
 
 
 def _must_rejoin_by_store(history: HandlerHistory, end: on.Ended, member: on.Joined) -> bool | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -193,6 +194,10 @@ class HandlerNode:
     @property
     def is_cut_off(self) -> bool:
         return not self.faults.keys().isdisjoint(CUTS)
+
+    @property
+    def cut_off_at(self) -> float:
+        return min(self.faults.get(kind, math.inf) for kind in CUTS)
 
     @property
     def has_hanging_endpoint(self) -> bool:

@@ -22,7 +22,7 @@ from rallypoint.testing.handlers.gate import AppliedWrite
 from rallypoint.testing.handlers.history import HandlerHistory
 from rallypoint.testing.handlers.hosts import EXITED, Hosts
 from rallypoint.testing.handlers.margins import PATIENCE_S, READ_TIMEOUT_S
-from rallypoint.testing.handlers.node import CUTS, HandlerNode
+from rallypoint.testing.handlers.node import HandlerNode
 from rallypoint.testing.handlers.process import HandlerConfig, Invocation
 from rallypoint.testing.handlers.protocol import HandlerProtocol
 from rallypoint.testing.handlers.registry import PROTOCOLS
@@ -135,8 +135,7 @@ class Recorder(Cluster):
             return self.protocol.closing_limit_s
         if method in on.QUESTIONS and not node.is_ours:
             return float(self.protocol.conf.get("read_timeout", READ_TIMEOUT_S))
-        cut_off_at = min(node.faults.get(kind, math.inf) for kind in CUTS)
-        return cut_off_at + self.protocol.join_timeout_s - self.now if method in on.QUESTIONS else math.inf
+        return node.cut_off_at + self.protocol.join_timeout_s - self.now if method in on.QUESTIONS else math.inf
 
     def await_end(self, call: on.Began, due_at: float | None = None) -> on.Ended | None:
         due_at = self.now + self.patience_s if due_at is None else due_at

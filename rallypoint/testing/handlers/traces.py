@@ -45,6 +45,7 @@ class Recording:
         self._protocol = history.protocol
         self._nodes = history.nodes
         self._departures: defaultdict[HandlerNode, list[TraceLengths]] = defaultdict(list)
+        self._interruptions: list[TraceLengths] = []
         self._events: list[tuple[str, str, TraceLengths]] = []
         self._size: object = None
         self._has_ended = False
@@ -59,7 +60,9 @@ class Recording:
         if (isinstance(event, on.Exited) and not self._has_ended) or (
             isinstance(event, on.Ended) and event.is_departure
         ):
-            self._departures[event.node].append(event.node.trace_lengths())
+            self._departures[event.node].append(lengths := event.node.trace_lengths())
+            if isinstance(event, on.Ended) and event.error == "KeyboardInterrupt":
+                self._interruptions.append(lengths)
 
     def trace_lengths(self) -> TraceLengths:
         return {path: length for node in self._nodes.values() for path, length in node.trace_lengths().items()}
@@ -98,9 +101,11 @@ class Recording:
         """
         history = self._protocol.complete_trace(source)
         source.lines[:] = list(accumulate(source.lines, max))  # An unanswered request stands later than its line.
+        interrupted = {lengths.get(source.path) for lengths in self._interruptions}
         for line in sorted({lengths.get(source.path, 0) for lengths in self._departures[node]} - {0}):
             position = bisect_right(source.lines, line)
-            if position < len(history) and isinstance(last := history[position], Record) and last.reply is None:
+            following = history[position] if position < len(history) else None
+            if line in interrupted and isinstance(following, Record) and following.reply is None:
                 position += 1
             history.insert(position, Killed(sum(isinstance(item, Record) for item in history[:position])))
             source.lines.insert(position, max([line, *source.lines[:position]]))
