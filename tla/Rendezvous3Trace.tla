@@ -27,7 +27,10 @@ RunOnly(v) == [v EXCEPT !.workers = <<>>, !.asked = {}, !.confirmed = {}]
 Tellable(s) == {<<TRUE, Shown(s)>>, <<FALSE, RunOnly(Shown(s))>>}
 Read(v) == [v EXCEPT !.closed = IF @ = None THEN None ELSE <<None>> \o @]
 
-Writers == {"join", "confirm", "freeze", "thaw", "finalise", "leave", "close"}
+\* The next request of a worker that can stay in flight.
+Pending(x) == IF x.pc = "grant" THEN Request("grant", x.id, 0, NoDoc) ELSE Want(x)
+
+Writers == {"grant", "join", "confirm", "freeze", "thaw", "finalise", "leave", "close"}
 Leaders == {"gather", "look"}
 Followers == {"wait", "foreign", "close_read"}
 
@@ -51,7 +54,7 @@ Wrong(e) ==
     LET x == w[e.slot]
     IN  CASE e.kind \in {"write", "lost"} ->
                  IF x.pc \notin Writers THEN {"request"}
-                 ELSE IF Want(x) # e.ask THEN {"request"}
+                 ELSE IF Pending(x) # e.ask THEN {"request"}
                  ELSE IF e.kind = "lost" THEN {} ELSE WrongAnswer(e)
           [] e.kind = "grant" -> Unless(x.pc \in {"grant", "close_grant"}, "request")
           [] e.kind = "await" ->
@@ -154,27 +157,38 @@ Uncount ==
 \* The invariants ask only whether a lease was lost.  A count would keep states apart that are otherwise equal.
 NoteLostLease == left' = [left EXCEPT !.lost_leases = LostLeases - 1]
 
+Unexplained == {e \in {Events[Here[k]] : k \in {pos} \cup Ahead} : Wrong(e) # {}}
+
+GrantsInFlight == {r \in late : r.what = "grant"}
+
+\* A lease that has come back shows only when a write uses it, so its grant need not arrive earlier.
+UsedLeases == {r.by : r \in late \ GrantsInFlight} \cup {e.ask.by : e \in Unexplained}
+
 Hide ==
-    /\ \/ \E e \in {Events[Here[k]] : k \in {pos} \cup Ahead} :
-             /\ Wrong(e) # {}
-             /\ \E lease \in Suspects(e) :
-                   Ends(lease) /\ IF Held(lease) THEN NoteLostLease ELSE UNCHANGED left
-       \/ Arrive /\ store' # store
+    /\ \/ \E e \in Unexplained : \E lease \in Suspects(e) :
+             Ends(lease) /\ IF Held(lease) THEN NoteLostLease ELSE UNCHANGED left
+       \/ Arrive /\ store' # store /\ \A r \in GrantsInFlight \ late' : r.by \in UsedLeases
        \/ Uncount
     /\ UNCHANGED <<trace, pos, ready, copies>>
 
 \* Each copy of a write can arrive, and late is a set: the next copy enters it when one has left.
-Repeaters == {i \in Slots : copies[i] > 0 /\ Want(w[i]) \notin late}
+Repeaters == {i \in Slots : copies[i] > 0 /\ Pending(w[i]) \notin late}
 
 Repeat ==
-    /\ late' = late \cup {Want(w[i]) : i \in Repeaters}
+    /\ late' = late \cup {Pending(w[i]) : i \in Repeaters}
     /\ copies' = [i \in Slots |-> IF i \in Repeaters THEN copies[i] - 1 ELSE copies[i]]
     /\ UNCHANGED <<store, w, left, hist, trace, pos, ready>>
 
 Started(k) == trace = k /\ pos = 1 /\ Init /\ past = Tellable(store) /\ ready = {} /\ copies = [i \in Slots |-> 0]
 
 \* Late writes can arrive in many orders.  These meet again if what cannot matter any more is forgotten.
-Spent == {r \in late : IF r.what \in {"join", "revoke"} THEN r.by \notin store.leases ELSE r.rev \in 1 .. (store.doc.modified - 1)}
+IsSpent(r) ==
+    CASE r.what = "grant" ->
+             /\ \A other \in late \ GrantsInFlight : other.by # r.by
+             /\ \A k \in pos .. Len(Here) : Events[Here[k]].ask.by # r.by
+      [] r.what \in {"join", "revoke"} -> r.by \notin store.leases \cup {grant.by : grant \in GrantsInFlight}
+      [] OTHER -> r.rev \in 1 .. (store.doc.modified - 1)
+Spent == {r \in late : IsSpent(r)}
 Awaited == {<<e.all, e.view>> : e \in {Events[Here[k]] : k \in pos .. Len(Here)}}
 
 TraceNext ==

@@ -14,7 +14,20 @@ from typing import Any
 from rallypoint.model.errors import BrokenDocumentError
 from rallypoint.model.etcd3 import document as docs
 from rallypoint.model.etcd3 import worker as machine
-from rallypoint.model.etcd3.store import Await, Created, Delete, Done, Modified, Node, NoLease, Put, Revoke, Txn, View
+from rallypoint.model.etcd3.store import (
+    Await,
+    Created,
+    Delete,
+    Done,
+    Grant,
+    Modified,
+    Node,
+    NoLease,
+    Put,
+    Revoke,
+    Txn,
+    View,
+)
 from rallypoint.tla.tools.trace import Item, Specification, Trace
 from rallypoint.tla.tools.twin_etcd3 import NO_DOCUMENT, UNTOLD, _request, _view, closed_mark, replaced
 from rallypoint.tla.tools.values import canonical, show
@@ -100,8 +113,8 @@ class _Translation:
         return Put(self._key(write.key), self._value(write.key, write.value), lease)
 
     def _asked(self, request: Any) -> Any:
-        if isinstance(request, Revoke):
-            return _request(self.rules, Revoke(self._name(request.lease)))
+        if isinstance(request, Grant | Revoke):
+            return _request(self.rules, replace(request, lease=self._name(request.lease)))
         if not isinstance(request, Txn):
             return NO_REQUEST
         compare = tuple(

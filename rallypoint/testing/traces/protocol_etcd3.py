@@ -248,9 +248,13 @@ class Etcd3(Protocol):
             if record.reply is None:
                 return "lost" if is_machine_step else "sent"
             return "write" if is_machine_step else "ask"
-        if record.reply is None or not is_machine_step:
+        if not is_machine_step:
             return ""
-        return "grant" if isinstance(record.request, Grant) else "await"
+        if not isinstance(record.request, Grant):
+            return "" if record.reply is None else "await"
+        if record.reply is None:  # The specification delays only the grant of a node's own lease.
+            return "" if record.request.lease.endswith(machine.CLOSING_LEASE_SUFFIX) else "lost"
+        return "grant"
 
     def find_untraced(self, trace: Trace) -> list[str]:
         found = (machine.find_document(trace.rules, getattr(item.reply, "view", ())) for item in trace.items)

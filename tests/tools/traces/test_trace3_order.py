@@ -119,19 +119,38 @@ def refused_close():
     return job
 
 
+def join_with_a_revived_lease(is_grant_late=True):
+    """Node 1 has left. Then a grant without a reply brings its lease back, and a join without a reply uses that."""
+    job = Simulation(3, 4, 4)
+    job.step(0, 0)
+    grant = job.want(1)
+    if is_grant_late:
+        job.lose(1, applied=False)
+    job.step(1)
+    join = job.want(1)
+    job.lose(1, applied=False)
+    job.move(1, machine.deadline(job.rules, job.workers[1]))
+    job.step(1, 2, 2, 0)
+    job.perform(grant)
+    job.perform(join)
+    job.step(0)
+    return job
+
+
 def refusals(runs):
     judgements = judge_by_tlc([timeline(*run) for run in runs.values()])
     return {name: it.rejection.guard if it.rejection else it.verdict for name, it in zip(runs, judgements, strict=True)}
 
 
 def test_right_runs_hold_and_wrong_ones_are_refused():
-    plays = [rejoin, farewell, refused_confirmation, refused_close]
+    plays = [rejoin, farewell, refused_confirmation, refused_close, join_with_a_revived_lease]
     plays += [join_that_arrives_twice, version_that_nobody_sees, upkeep_that_fails_late]
     right = {play.__name__: play().run for play in plays}
     wrong = {
         "the old key is seen beside the new one": rejoin(is_revoked=False).run,
         "the key is seen after the next reply": farewell(is_revoked=False).run,
         "the join is seen before it was sent": join_seen_before_it_was_sent().run,
+        "a lease comes back without a grant": join_with_a_revived_lease(is_grant_late=False).run,
     }
     assert refusals(right | wrong) == dict.fromkeys(right, "holds") | dict.fromkeys(wrong, "view")
 
