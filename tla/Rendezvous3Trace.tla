@@ -162,7 +162,8 @@ Unexplained == {e \in {Events[Here[k]] : k \in {pos} \cup Ahead} : Wrong(e) # {}
 GrantsInFlight == {r \in late : r.what = "grant"}
 
 \* A lease that has come back shows only when a write uses it, so its grant need not arrive earlier.
-UsedLeases == {r.by : r \in late \ GrantsInFlight} \cup {e.ask.by : e \in Unexplained}
+LeasesOf(requests) == {r.by : r \in {write \in requests : write.what \notin {"grant", "revoke"}}}
+UsedLeases == LeasesOf(late \cup {e.ask : e \in Unexplained})
 
 Hide ==
     /\ \/ \E e \in Unexplained : \E lease \in Suspects(e) :
@@ -183,9 +184,7 @@ Started(k) == trace = k /\ pos = 1 /\ Init /\ past = Tellable(store) /\ ready = 
 
 \* Late writes can arrive in many orders.  These meet again if what cannot matter any more is forgotten.
 IsSpent(r) ==
-    CASE r.what = "grant" ->
-             /\ \A other \in late \ GrantsInFlight : other.by # r.by
-             /\ \A k \in pos .. Len(Here) : Events[Here[k]].ask.by # r.by
+    CASE r.what = "grant" -> r.by \notin LeasesOf(late \cup {Events[Here[k]].ask : k \in pos .. Len(Here)})
       [] r.what \in {"join", "revoke"} -> r.by \notin store.leases \cup {grant.by : grant \in GrantsInFlight}
       [] OTHER -> r.rev \in 1 .. (store.doc.modified - 1)
 Spent == {r \in late : IsSpent(r)}

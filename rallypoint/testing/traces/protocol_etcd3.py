@@ -230,7 +230,9 @@ class Etcd3(Protocol):
 
         A transaction without an else branch reports a missing lease only while its comparisons still hold.
         """
-        return item.kind == "lost" or (item.kind == "write" and item.reply == NoLease() and not item.request.otherwise)
+        if item.kind == "lost":
+            return not isinstance(item.request, Grant)
+        return item.kind == "write" and item.reply == NoLease() and not item.request.otherwise
 
     def address(self, worker: Worker, request: Request) -> str:
         if machine.lacks_address(worker) and isinstance(request, Txn):
