@@ -203,3 +203,21 @@ def test_a_round_is_not_the_first_one_just_because_no_call_has_returned_the_one_
         state.run_begins((1, 2), 0, 1, "simulated", turns="oldest first", last_call="long", endpoints=2, timing=0)
         state.nodes_depart_down_to(are_new=False, bound="MIN", first=0, how="node_leaves", then=ROUND, turns=1)
         state.teardown()
+
+
+def test_a_join_that_cannot_learn_the_fate_of_its_write_may_outlast_a_leave_that_gives_up():
+    held, late = "next: held for 1 step", "next: late by 5 requests"
+    with closing(EtcdV2Machine()) as state:
+        world = {"timing": 253, "endpoints": 2, "route": "no watches", "turns": "newest first"}
+        _, second, third = state.run_begins((2, 4), 1, ROUND, "simulated", **world)
+        state.all_nodes_are_asked()
+        state.all_nodes_are_asked()
+        state.nothing_happens(seconds=3)
+        state.node_runs_ahead(third, requests=11, then=5)
+        state.etcd_has_an_outage(how="hang store", then=3)
+        state.node_is_paused_beyond_its_lease(second, then=ROUND)
+        state.calls_race_under_faults([("all", "leave", 0, [late, "write: held for 2 steps"])], "any", then=1)
+        moves = [(1, "next_rendezvous", 2, ["next: passes"]), ("all", "renew", 0, [held, held, late, held])]
+        state.calls_race_under_faults(moves, "any", then=0)
+        state.nodes_depart_down_to(are_new=True, bound="MIN", first=1, how="node_is_killed", then=0, turns=5)
+        state.teardown()

@@ -181,9 +181,8 @@ class Interface:
         if end is None or end.outcome is None:
             return False
         node.turn.run_freely()
-        cluster.wait_until(
-            lambda: not node.call, POLL_S if end.outcome and cluster.is_simulated else cluster.patience_s
-        )
+        has_awaited_join = end.outcome and end.is_quick and cluster.is_simulated  # A slow call may have given up.
+        cluster.wait_until(lambda: not node.call, POLL_S if has_awaited_join else cluster.patience_s)
         cluster.note_departure(node, call.time)
         cluster.counts.update(["waits ended by a second thread", "departures"])
         return True
