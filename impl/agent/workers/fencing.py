@@ -46,8 +46,8 @@ class Guard:
     """The agent's end of its guard process (``guard.py``), which says ``word`` on ``listener`` if the agent dies."""
 
     def __init__(self, listener: socket.socket | None = None, word: str = "", run_id: str = NO_ID) -> None:
-        self.earlier_families: list[guard.ProcessFamily] = []
-        """The past rounds that may have left a process, which the agent has to reap."""
+        self.earlier_families: dict[guard.ProcessFamily, int | None] = {}
+        """The past rounds that may have left a process for the agent to reap, each with the port of its store."""
         self._listener = listener
         self._owner = " ".join([str(os.getpid()), *_identify_launch(run_id)])
         self._deadline = math.inf

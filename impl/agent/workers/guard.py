@@ -1,7 +1,8 @@
 """Finds the processes of a round, and kills them when their agent dies or their time is up.
 
 It kills whole sessions: those of the workers and their scripts, and those in which a program has loaded torch, with the
-sessions of its wrappers. Any other session may hold an upload, and stays. Until it knows the workers, it kills all.
+sessions of its wrappers. Once the ranks are known, such a program counts only if it has a process group. Any other
+session may hold an upload, and stays. Until the guard knows the workers, it kills all.
 
 If the agent dies in a stop, the guard lets the processes run until the stop's timeout or the workers' lifetime is over,
 whichever comes first. It passes on a signal that the agent has received and not passed on yet. It sends no other
@@ -27,7 +28,7 @@ workers that run. ``deadline SECONDS`` sets the time, on the clock of ``now``, a
 be ``inf``. The input ends when the agent dies. Two orders take effect only then: ``stop SECONDS`` leaves the
 processes until that time to end by themselves, and ``signal NUMBER PID...`` names the workers that still lack that
 stop's signal. It goes to their process groups. ``scripts PID...`` names the workers with their scripts and wrappers,
-in place of the earlier ones. After ``round 0``, these outlive the agent.
+in place of the earlier ones. After ``round 0``, these outlive the agent. ``ranks`` says that the ranks are known.
 Standard output: a line with the round's token, before its processes are killed because of the deadline.
 Standard error: the agent's log, which gets a line for each process that is killed.
 
@@ -68,6 +69,7 @@ BACKLOG = 128
 CLEAN_UP_TIMEOUT_S = 30.0  # A large worker takes seconds to end, and its cleaner begins only then.
 CLEANER_COMMAND = re.compile(rb"\0-c\0from [\w.]+\.resource_tracker import main;|^torch_shm_manager\0")
 SHM_MANAGER_NAME = b"torch_shm_manag"  # Linux keeps 15 bytes of a name.
+GROUP_THREAD_PREFIXES = (b"pt_gloo_", b"pt_nccl_", b"hccl_watchdog")
 STOP_SIGNALS_MASK = 1 << (signal.SIGINT - 1) | 1 << (signal.SIGTERM - 1)
 
 
@@ -172,6 +174,7 @@ class Round:
         """Those of the workers. They still count when a worker has ended."""
         self.script_sessions: set[int] = set()
         """These can change, because an upload counts as a script while it is its worker's only Python program."""
+        self.are_ranks_known = False
         self._killed: set[int] = set()
 
     def doom(self, reason: bytes) -> None:
@@ -181,7 +184,7 @@ class Round:
         """
         self._doom_sessions(reason)
         members = {it.pid: it for it in self.family.list_members(()) if it.is_alive and not self._may_train(it)}
-        found = list(filter(has_loaded_torch, members))
+        found = list(filter(has_process_group if self.are_ranks_known else has_loaded_torch, members))
         for pid in found:
             found += {members[pid].parent} & members.keys()
         if found:
@@ -222,6 +225,14 @@ def _log(line: bytes) -> None:
 def has_loaded_torch(pid: int) -> bool:
     with suppress(OSError), open(f"/proc/{pid}/maps", "rb") as maps:
         return b"/libtorch" in maps.read()
+    return False
+
+
+def has_process_group(pid: int) -> bool:
+    """Return whether the process has a thread that torch starts for a process group."""
+    with suppress(OSError):
+        threads = (read_process(pid, f"task/{thread}/stat") for thread in os.listdir(f"/proc/{pid}/task"))
+        return any(thread and thread.name.startswith(GROUP_THREAD_PREFIXES) for thread in threads)
     return False
 
 
@@ -398,6 +409,8 @@ def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
                 elif command == b"scripts":
                     round.script_sessions = _read_sessions(scripts := [int(value) for value in values])
                     held = hold_processes(() if round.token else scripts, held)
+                elif command == b"ranks":
+                    round.are_ranks_known = True
                 elif command == b"stop":
                     [round.stop_deadline] = map(float, values)
                 elif command == b"signal":

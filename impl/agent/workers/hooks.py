@@ -65,6 +65,7 @@ class _Connection:
         lineage = procfs.list_lineage(pid)
         self.session = lineage[0].session if lineage else None
         self.wrappers = {process.pid for process in lineage[1:]}
+        self.file = procfs.read_program_file(pid)
         self.local_rank: int | None = None
         self.status = WorkerStatus()
         self.stacks: list[str] = []
@@ -146,6 +147,11 @@ class WorkerHooks:
         """Return the id of each worker's last Python process, even if that has ended."""
         return {connection.pid for connection in self._by_local_rank().values()}
 
+    def list_programs(self) -> list[Program]:
+        attached = (None, *self.worker_sessions)  # A short program can end before its session is read.
+        known = (each for each in self._connections if each.local_rank is not None)
+        return [Program(it.pid, it.local_rank, it.status, it.session not in attached, it.file) for it in known]
+
     def list_scripts(self) -> set[int]:
         """Return the running programs that may be training scripts."""
         return {each.pid for each in self._choose_scripts() if each.is_open}
@@ -223,9 +229,7 @@ class WorkerHooks:
                     sock.close()
 
     def _choose_scripts(self) -> list[_Connection]:
-        attached = (None, *self.worker_sessions)  # A short program can end before its session is read.
-        programs = [Program(it.pid, it.local_rank, it.status, it.session not in attached) for it in self._connections]
-        scripts = choose_scripts([each for each in programs if each.local_rank is not None])
+        scripts = choose_scripts(self.list_programs())
         return [each for each in self._connections if each.pid in scripts]
 
     def _by_local_rank(self) -> dict[int, _Connection]:

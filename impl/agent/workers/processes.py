@@ -59,6 +59,18 @@ def tell_of_signal(process: guard.Process | None, number: int) -> None:
         tell(f"sent {what} to process {process.pid} ({name}), which a worker has started", logging.WARNING)
 
 
+def _kill_late_trainers(members: Sequence[guard.Process], store_port: int | None) -> None:
+    """Kill those processes of an earlier round that have connected to its store only after their stop."""
+    connections = procfs.read_connections([it.pid for it in members])
+    connected = {pid for pid, some in connections.items() if any(it.remote_port == store_port for it in some)}
+    living = [_describe(it)._replace(uses_store=it.pid in connected) for it in members]
+    trainers = descendants.find_trainers(SignalHistory(), living, ()).trainers
+    for process in members:
+        if process.pid in trainers and not guard.is_cleaner(process.pid):
+            tell_of_signal(process, SIGKILL)
+            _deliver(Delivery(process.pid, SIGKILL))
+
+
 class WorkerProcesses:
     """Create it before the workers start, and add ``environment`` to theirs.
 
@@ -87,7 +99,7 @@ class WorkerProcesses:
         self._kernel_kills: list[KillOnAgentDeath] = []
         self._owed_signal = 0
         self._signalled: set[int] = set()
-        self._is_released = self._has_left_processes = False
+        self._is_released = self._has_left_processes = self._are_ranks_known = False
         self._named: set[int] = set()
         """The workers, scripts and wrappers that the guard knows."""
         self._family = ProcessFamily(self._token, os.getpid())
@@ -122,6 +134,9 @@ class WorkerProcesses:
 
     def _name_scripts(self) -> None:
         self._hooks.receive()
+        if not self._are_ranks_known and descendants.are_ranks_known(self._hooks.list_programs(), self._all_pids):
+            self._are_ranks_known = True
+            self._guard.tell("ranks")
         workers, scripts = set(self._pids.values()), self._hooks.list_scripts() | self._hooks.list_wrappers()
         if workers | scripts != self._named and not self._is_released:
             self._named = workers | scripts
@@ -180,7 +195,8 @@ class WorkerProcesses:
                 if self._descriptors.get(local_rank) in ready or not os.path.exists(f"/proc/{pid}"):
                     self._note_exit(local_rank, None)
         self._name_scripts()
-        if self._pids and time.monotonic() > self._reaped_at + LISTING_INTERVAL_S and orphans.has_ended_child():
+        is_due = self._pids and time.monotonic() > self._reaped_at + LISTING_INTERVAL_S
+        if is_due and (self._guard.earlier_families or orphans.has_ended_child()):
             self._reaped_at = time.monotonic()
             self._reap_orphans_of_all_rounds()
 
@@ -245,6 +261,8 @@ class WorkerProcesses:
     def _find_trainers(self, members: Sequence[guard.Process]) -> dict[int, list[procfs.Connection]]:
         """Note in the history which of these processes may train. Return the connections that were read for that."""
         connections = procfs.read_connections([it.pid for it in members if it.name != DATA_LOADER_NAME])
+        self._name_scripts()
+        programs = self._hooks.list_programs()
 
         def describe(process: guard.Process) -> descendants.Process:
             is_attached = process.session in self._sessions and process.pid not in self._pids.values()
@@ -253,16 +271,18 @@ class WorkerProcesses:
                 is_attached=is_attached,
                 has_loaded_torch=is_attached and not process.is_fork and guard.has_loaded_torch(process.pid),
                 uses_store=any(it.remote_port == self._store_port for it in connections.get(process.pid, ())),
-                is_rank=process.session not in self._sessions
-                and procfs.has_process_group(process.pid)
+                is_rank=process.pid not in self._pids.values()
+                and guard.has_process_group(process.pid)
                 and guard.read_variable(process.pid, "MASTER_PORT") == str(self._store_port),
+                holds_device=process.is_fork and any(it.status.device for it in programs),
+                has_hook=any(it.pid == process.pid for it in programs),
             )
 
-        self._hooks.receive()
         scripts = self._hooks.list_scripts() | self._hooks.list_wrappers()
         if self._family.sessions:  # No hook tells which processes in the groups of a dead agent's workers are scripts.
             scripts |= self._history.earlier
-        self._history = descendants.find_trainers(self._history, list(map(describe, members)), scripts)
+        living = list(map(describe, members))
+        self._history = descendants.find_trainers(self._history, living, scripts, are_ranks_known=self._are_ranks_known)
         return connections
 
     def signal_leftover(self, pid: int, number: int) -> None:
@@ -351,11 +371,15 @@ class WorkerProcesses:
         if orphans.has_ended_child():
             self._reap_orphans_of_all_rounds()
         if self._has_left_processes:
-            self._guard.earlier_families.append(self._family)
+            self._guard.earlier_families[self._family] = self._store_port
 
     def _reap_orphans_of_all_rounds(self) -> None:
-        self._guard.earlier_families = list(filter(self._reap_orphans, self._guard.earlier_families))
-        self._reap_orphans(self._family)
+        current = {it.pid for it in self._reap_orphans(self._family)}  # Two rounds can have the same mark.
+        for family, store_port in list(self._guard.earlier_families.items()):
+            if members := self._reap_orphans(family):
+                _kill_late_trainers([it for it in members if it.pid not in current], store_port)
+            else:
+                del self._guard.earlier_families[family]
 
     def _reap_orphans(self, family: ProcessFamily) -> list[guard.Process]:
         """Reap the adopted processes of a round that have ended, and return its living members."""

@@ -15,7 +15,6 @@ from rallypoint.model.agent.workers.status import Sample, Usage, WorkerStatus
 STANDARD_OUTPUTS = ("1", "2")
 KERNEL_FOLDERS = ("/dev/", "/proc/", "/sys/")
 FORK_SERVER_COMMAND = b".forkserver import main;"
-GROUP_THREAD_PREFIXES = (b"pt_gloo_", b"pt_nccl_", b"hccl_watchdog")
 
 
 class Connection(NamedTuple):
@@ -35,12 +34,10 @@ def runs_fork_server(pid: int) -> bool:
     return FORK_SERVER_COMMAND in _read_file(pid, "cmdline")
 
 
-def has_process_group(pid: int) -> bool:
-    """Return whether the process has a thread that torch starts for a process group."""
-    with suppress(OSError):
-        names = (_read_file(pid, f"task/{thread}/comm") for thread in os.listdir(f"/proc/{pid}/task"))
-        return any(name.startswith(GROUP_THREAD_PREFIXES) for name in names)
-    return False
+def read_program_file(pid: int) -> str:
+    """Return the file or module that a Python process runs, or the value of an interpreter's option before it."""
+    arguments = os.fsdecode(_read_file(pid, "cmdline")).split("\0")[1:]
+    return next((each for each in arguments if not each.startswith("-")), "")
 
 
 def read_sample(status: WorkerStatus, pid: int, family: Iterable[int]) -> Sample:

@@ -5,7 +5,8 @@ that PyTorch's agent would not make, the forks that catch the signal are spared,
 script's handler, and would then save a stale model. A job that a worker submits to a batch system is not a descendant.
 
 PyTorch's agent leaves every descendant that outlives its worker. Ours ends those that may train beside the next round,
-which ``find_trainers`` names. Any other one may be an upload, and stays.
+which ``find_trainers`` names. Any other one may be an upload, and stays. From outside, an upload that uses torch looks
+like a trainer that has no process group yet. So that is assumed only while ``are_ranks_known`` is false.
 
 The ``/proc`` of gVisor does not tell a fork from another program, so no fork is spared there.
 """
@@ -37,10 +38,14 @@ class Process(NamedTuple):
     is_attached: bool = False
     """Whether it is still in a worker's session. This and the following are looked up only for leftovers."""
     has_loaded_torch: bool = False
+    has_hook: bool = False
+    """Whether a worker's wrapper has started it, and not its script."""
     uses_store: bool = False
     """Whether it is connected to the store of the round's workers."""
     is_rank: bool = False
     """Whether it has the round's ``MASTER_PORT`` and a process group. A fork does not inherit that group's threads."""
+    holds_device: bool = False
+    """Whether it is a fork in a round that has used a device. Such a fork keeps the device's memory allocated."""
 
 
 class Program(NamedTuple):
@@ -51,6 +56,12 @@ class Program(NamedTuple):
     status: WorkerStatus
     is_detached: bool
     """Whether it has left its worker's session."""
+    file: str = ""
+    """The file or the module that it runs."""
+
+    @property
+    def has_had_group(self) -> bool:
+        return bool(self.status.collectives) or self.status.has_left_groups
 
 
 class Delivery(NamedTuple):
@@ -137,36 +148,54 @@ def note_leftovers(history: SignalHistory, living: Sequence[Process]) -> SignalH
     return history._replace(signalled=frozenset(signalled), known=history.known | {process.pid for process in living})
 
 
+def are_ranks_known(programs: Sequence[Program], local_ranks: Collection[int]) -> bool:
+    """Return whether each worker has been seen to run a program with a process group, which is then its rank."""
+    return bool(local_ranks) and {each.local_rank for each in programs if each.has_had_group} >= set(local_ranks)
+
+
 def choose_scripts(programs: Sequence[Program]) -> set[int]:
     """Return the programs that may be training scripts, and not an upload or a helper of their wrapper.
 
-    A worker's scripts use torch if any of its programs does. Among those, they are not detached unless all are.
+    If a program of a worker has had a process group, its scripts are all runs of that file. Otherwise they use torch
+    if any of its programs does, and among those they are not detached unless all are.
     """
-    ratings = {each.pid: (each.status.uses_torch, not each.is_detached) for each in programs}
+    ranks = {(each.local_rank, each.file) for each in programs if each.has_had_group}
+
+    def rate(program: Program) -> tuple[bool, ...]:
+        is_rank = (program.local_rank, program.file) in ranks
+        return (True,) if is_rank else (False, program.status.uses_torch, not program.is_detached)
+
+    ratings = {each.pid: rate(each) for each in programs}
     best = {each.local_rank: ratings[each.pid] for each in sorted(programs, key=lambda each: ratings[each.pid])}
-    return {each.pid for each in programs if each.status.collectives or ratings[each.pid] == best[each.local_rank]}
+    return {each.pid for each in programs if ratings[each.pid] == best[each.local_rank]}
 
 
-def find_trainers(history: SignalHistory, living: Sequence[Process], scripts: Collection[int]) -> SignalHistory:
-    """Note in the history which descendants may train.
+def find_trainers(
+    history: SignalHistory, living: Sequence[Process], scripts: Collection[int], *, are_ranks_known: bool = False
+) -> SignalHistory:
+    """Note in the history which descendants may train, or keep the next round from its device.
 
-    * A script, a rank, a program that is connected to the workers' store, and the wrappers above these. A rank need
-      not be connected, because the store may have ended.
-    * In a worker's session: a copy of the worker, and a program that has loaded torch with its wrappers. What the
-      worker's signal handler has started does not count.
+    * A script, a program that is connected to the workers' store, and the wrappers above these.
+    * In a worker's session: a rank, a wrapper's program with torch that outlives their signal, the wrappers of both,
+      and a copy of the worker that holds a device. A rank need not be connected, because the store may have ended.
+      What the worker's signal handler has started does not count.
+    * Unless the ranks are known: also a detached rank, and in a worker's session any copy and any program with torch.
     * The children that all these have in their own groups, such as a trainer that a wrapper has started again.
     """
     members = {process.pid: process for process in living if not process.is_cleaner}
     earlier = history.earlier.intersection(members)
     attached = [it for it in members.values() if it.is_attached]
     attached = [it for it in attached if it.group not in history.groups or {it.pid, it.parent} & earlier]
-    wrapped = [it.pid for it in members.values() if it.pid in scripts or it.is_rank]
-    wrapped += [it.pid for it in members.values() if it.uses_store and not it.is_fork]
-    wrapped += [it.pid for it in attached if it.has_loaded_torch and not it.is_fork]
+    wrapped = [it.pid for it in members.values() if it.pid in scripts or (it.uses_store and not it.is_fork)]
+    wrapped += [it.pid for it in attached if it.is_rank or (it.has_hook and it.has_loaded_torch and it.pid in earlier)]
+    if not are_ranks_known:
+        wrapped += [it.pid for it in members.values() if it.is_rank and not it.is_attached]
+        wrapped += [it.pid for it in attached if it.has_loaded_torch and not it.is_fork]
     for pid in wrapped:
         wrapped += {members[pid].parent} & members.keys()
     wrappers = history.wrappers.union(wrapped).intersection(members)
-    found = [*wrappers, *(it.pid for it in attached if it.is_fork and it.name not in SHELLS)]
+    copies = [it for it in attached if it.is_fork and it.name not in SHELLS]
+    found = [*wrappers, *(it.pid for it in copies if it.holds_device or not are_ranks_known)]
     for pid in found:
         children = {it.pid for it in members.values() if it.parent == pid and it.group == members[pid].group}
         found += children.difference(found)

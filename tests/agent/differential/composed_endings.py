@@ -25,8 +25,8 @@ STALE_MODEL = "the first launch has overwritten the model of the second"
 
 class Ending(NamedTuple):
     reason: str
-    uploads: tuple[tuple[str, str], ...] = ()
-    """When each worker starts an upload, and whether that stays in the worker's process group."""
+    uploads: tuple[tuple[str, str, str], ...] = ()
+    """When each worker starts an upload, whether that stays in the worker's process group, and what it looks like."""
     saves_on_signal: bool = False
     relaunch_after_s: int | None = None
     """The pause between the end of A's agent and the next launch of the same lines."""
@@ -38,7 +38,8 @@ class Ending(NamedTuple):
 
 
 def endings(reason):
-    uploads = st.tuples(st.sampled_from(["early", "handler's"]), st.sampled_from(["detached", "attached"]))
+    choices = ["early", "handler's"], ["detached", "attached"], ["shell", "torch", "fork"]
+    uploads = st.tuples(*map(st.sampled_from, choices))
     return st.builds(
         Ending,
         reason=st.just(reason),

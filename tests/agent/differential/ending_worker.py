@@ -14,12 +14,34 @@ UPLOAD = 'flock --shared servers.lock true && printf weights > "$0.uploaded"'
 """It is idle until the test lets it go on, like one that waits for a server."""
 
 
+WITH_TORCH = """if True:
+    import mmap, subprocess, sys
+    (file := open("libtorch.so", "a+b")).truncate(1)
+    library = mmap.mmap(file.fileno(), 1)
+    subprocess.call(sys.argv[1:])
+"""
+"""From outside, this looks like an import of torch, and it takes no time."""
+
+
+def start_upload(name, kind, is_detached):
+    command = ["sh", "-c", UPLOAD, name]
+    if kind == "fork":
+        if pid := os.fork():
+            return pid
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if is_detached:
+            os.setsid()
+        os._exit(subprocess.call(command))
+    if kind == "torch":
+        command = [sys.executable, "-S", "-c", WITH_TORCH, *command]
+    return subprocess.Popen(command, start_new_session=is_detached).pid
+
+
 def start_uploads(node, case, now):
-    for when, place in case["uploads"]:
+    for when, place, kind in case["uploads"]:
         if when == now:
-            name = f"{node} {when} {place}"
-            upload = subprocess.Popen(["sh", "-c", UPLOAD, name], start_new_session=place == "detached")
-            note(f"{name} has started", upload.pid)
+            name = f"{node} {when} {place} {kind}"
+            note(f"{name} has started", start_upload(name, kind, place == "detached"))
 
 
 def main(node, case):
@@ -30,6 +52,10 @@ def main(node, case):
         sys.exit(1)
 
     if f" {node[0]} trains\n" not in Path("facts").read_text():
+        if any(kind != "shell" for *_, kind in case["uploads"]):  # Only beside a known rank are these no trainers.
+            import torch.distributed as dist
+
+            dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
         signal.signal(signal.SIGTERM, handle)
         start_uploads(node, case, "early")
         note(f"{node} trains")

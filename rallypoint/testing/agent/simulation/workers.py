@@ -131,6 +131,9 @@ class WorkerHooks:
     def pids(self) -> set[int]:
         return {worker.pid for worker in self._connected().values()}
 
+    def list_programs(self) -> list[object]:
+        return []
+
     def list_scripts(self) -> set[int]:
         return {worker.pid for worker in self._connected().values() if worker.record.is_running}
 
@@ -253,6 +256,7 @@ STAND_INS: Mapping[str, Mapping[str, object]] = {
         "open": open_environment,
         "is_cleaner": lambda pid: False,
         "has_loaded_torch": lambda pid: True,
+        "has_process_group": lambda pid: False,
         "hold_processes": lambda pids, held: [],
     },
     "rallypoint.impl.agent.workers.hooks": {"WorkerHooks": WorkerHooks},
@@ -262,7 +266,6 @@ STAND_INS: Mapping[str, Mapping[str, object]] = {
     },
     "rallypoint.impl.agent.workers.procfs": {
         "catches": catches,
-        "has_process_group": lambda pid: False,
         "read_sample": lambda status, *_: Sample(status),
         "read_usage": read_usage,
         "read_connections": read_connections,

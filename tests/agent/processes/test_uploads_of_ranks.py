@@ -1,0 +1,92 @@
+"""Once a worker has had a process group, an upload stays even if it is a fork or uses torch."""
+
+import socket
+import sys
+
+import pytest
+from scripts import ScriptJob
+from test_descendants import LOAD_TORCH
+from test_processes import is_alive
+
+from rallypoint.impl.agent.workers.guard import OWNER_VARIABLE, list_processes, read_variable
+from rallypoint.testing.agent.jobs.torchrun_job import C10D
+from rallypoint.testing.processes.network import isolated
+
+pytestmark = pytest.mark.ci
+PRELUDE = f"""
+        import subprocess
+        import torch.distributed as dist
+        def start(code, **options):
+            command = [sys.executable, "-S", "-c", code + "; import time; print(flush=True); time.sleep(100)"]
+            (child := subprocess.Popen(command, stdout=subprocess.PIPE, **options)).stdout.readline()
+            return child.pid
+        if ROUND > 1:
+            say("restarted"), wait_for("finish"), sys.exit()
+        WITH_TORCH = {LOAD_TORCH!r}
+"""
+
+
+LATE_TRAINER = """if True:
+    import os, socket, time
+    while not os.path.exists("connect"):
+        time.sleep(0.05)
+    connection = socket.create_connection(("127.0.0.1", os.environ["MASTER_PORT"]))
+    time.sleep(100)
+"""
+
+
+@isolated(120)
+def test_a_restart_leaves_them_and_ends_a_process_that_connects_to_the_store_later():
+    script = f"""{PRELUDE}
+        dist.init_process_group("gloo")
+        uploads = [os.fork() or time.sleep(100), start(WITH_TORCH), start(WITH_TORCH, start_new_session=True)]
+        late = subprocess.Popen([sys.executable, "-S", "-c", {LATE_TRAINER!r}])
+        say("started", uploads=uploads, late=late.pid, port=os.environ["MASTER_PORT"])
+        wait_for("fail"), sys.exit(1)
+    """
+    job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A")
+    (worker,) = job.hears("started")
+    job.touch("fail")
+    job.hears("restarted")
+    assert is_alive(worker["late"])
+    with socket.create_server(("127.0.0.1", int(worker["port"]))):
+        job.touch("connect")
+        job.says("A", f"sent SIGKILL to process {worker['late']} ")
+        job.until(lambda: not is_alive(worker["late"]))
+    assert all(map(is_alive, worker["uploads"]))
+    job.touch("finish")
+    job.ends(A=0)
+
+
+@isolated(120)
+def test_a_restart_leaves_the_upload_that_a_wrapper_starts_after_its_rank_has_failed():
+    script = f"""{PRELUDE}
+        dist.init_process_group("gloo"), sys.exit(1)
+    """
+    job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "")
+    job.write("upload.py", "import os, time, torch; print(os.getpid(), flush=True); time.sleep(100)")
+    upload = f"{sys.executable} upload.py > upload & until [ -s upload ]; do sleep 0.1; done"
+    job.command = ["sh", "-c", f"{sys.executable} train.py && exit; {upload}; exit 1"]
+    job.start("A")
+    job.hears("restarted")
+    assert is_alive(int((job.path / "upload").read_text()))
+    job.touch("finish")
+    job.ends(A=0)
+
+
+@isolated(120)
+def test_the_guard_leaves_a_detached_one():
+    script = f"""{PRELUDE}
+        dist.init_process_group("gloo")
+        from rallypoint_hook import hooks
+        while not hooks[0]._collectives._had_groups:
+            time.sleep(0.05)
+        time.sleep(1), say("started", upload=start(WITH_TORCH, start_new_session=True)), time.sleep(100)
+    """
+    job = ScriptJob(C10D, "1:2").runs(script, "A", conf="last_call_timeout=1")
+    (worker,) = job.hears("started")
+    agent = job.agents["A"].pid
+    (guard,) = (it.pid for it in list_processes() if it.parent == agent and read_variable(it.pid, OWNER_VARIABLE))
+    job.kill_agent("A")
+    job.until(lambda: not (is_alive(worker["pid"]) or is_alive(guard)))
+    assert is_alive(worker["upload"])
