@@ -1,35 +1,28 @@
-"""On every backend, a handler can leave or be shut down at any time, and its round's store serves a process group."""
+"""On every backend, a handler can leave or be shut down at any time, and its calls can overlap."""
 
 from __future__ import annotations
 
 import _thread
 import contextlib
 import gc
-import itertools
-import logging
-import os
-import signal
-import sys
 import threading
 import uuid
-from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
 import torch.distributed as dist
+from handler_runs import FACTORIES, Node, begin_to_wait, meet, only_c10d, resources
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousParameters, RendezvousTimeoutError
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
 from rallypoint.defects.stage import wait_until
 from rallypoint.impl.core import interruption, worker_store
 from rallypoint.impl.core.trace import TRACE_VARIABLE
-from rallypoint.impl.dynamic_rendezvous import create_c10d_handler, create_etcd_v2_handler
-from rallypoint.impl.etcd_rendezvous import create_etcd3_handler, create_rdzv_handler
-from rallypoint.impl.etcd_server import EtcdServer, find_free_port
+from rallypoint.impl.etcd_rendezvous import create_etcd3_handler
+from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.model.etcd.worker import Lease
 from rallypoint.model.verdicts import HOLDS
 from rallypoint.testing.processes.child import call_in_fork
@@ -38,62 +31,6 @@ from rallypoint.testing.traces.replay import RejectedError, replay
 from rallypoint.testing.traces.validation import judge_runs
 
 pytestmark = pytest.mark.ci
-Node = Callable[..., Any]
-FACTORIES = {
-    "c10d": create_c10d_handler,
-    "etcd": create_rdzv_handler,
-    "etcd3": create_etcd3_handler,
-    "etcd-v2": create_etcd_v2_handler,
-}
-only_c10d = pytest.mark.parametrize("node", ["c10d"], indirect=True)
-
-
-@pytest.fixture
-def pool() -> Iterator[ThreadPoolExecutor]:
-    with ThreadPoolExecutor(4) as threads:
-        yield threads
-
-
-@pytest.fixture(params=FACTORIES)
-def node(request: pytest.FixtureRequest, etcd_server: EtcdServer, pool: ThreadPoolExecutor) -> Iterator[Node]:
-    """Creates the handlers of one run, in which no heartbeat times out. On c10d, the first one hosts the store."""
-    backend, run_id, created = request.param, uuid.uuid4().hex, []
-    with find_free_port() as free:
-        endpoint = f"127.0.0.1:{free.getsockname()[1]}" if backend == "c10d" else etcd_server.get_endpoint()
-
-    def create(lowest: int, highest: int, last_call: float = 0) -> Any:
-        options = {"keep_alive_ttl": 600} if backend in ("etcd", "etcd3") else {"keep_alive_interval": 200}
-        options |= {"join_timeout": 60, "last_call_timeout": last_call}
-        options |= {"is_host": not created} if backend == "c10d" else {}
-        created.append(
-            FACTORIES[backend](RendezvousParameters(backend, endpoint, run_id, lowest, highest, "127.0.0.1", **options))
-        )
-        return created[-1]
-
-    yield create
-    for handler in created:
-        handler.leave()
-    for handler in created:
-        handler.shutdown()
-
-
-def meet(pool: ThreadPoolExecutor, *handlers: Any) -> list[Any]:
-    return list(pool.map(lambda handler: handler.next_rendezvous(), handlers))
-
-
-def begin_to_wait(pool: ThreadPoolExecutor, handler: Any) -> Any:
-    call = pool.submit(handler.next_rendezvous)
-    assert wait_until(lambda: "1 of 2 nodes joined" in handler.rendezvous.waiting_for, 30)
-    return call
-
-
-def resources() -> set[object]:
-    """The threads and sockets of this process, but for the threads of the tests' pools."""
-    found: set[object] = {it for it in threading.enumerate() if not it.name.startswith("ThreadPoolExecutor")}
-    for link in Path("/proc/self/fd").iterdir():
-        with contextlib.suppress(FileNotFoundError):
-            found |= {target for target in [os.readlink(link)] if target.startswith("socket:")}
-    return found
 
 
 @pytest.mark.parametrize("ending", ["shutdown", "leave"])
@@ -144,24 +81,6 @@ def test_a_join_that_times_out_on_a_full_etcd_says_so() -> None:
         handler = create_etcd3_handler(RendezvousParameters("etcd3", server.get_endpoint(), "job", 1, 1, "127.0.0.1"))
         with pytest.raises(RendezvousTimeoutError, match="full"):
             handler.next_rendezvous(timeout=3)
-
-
-def test_a_signal_handler_can_end_the_wait_of_its_own_thread(node: Node, pool: ThreadPoolExecutor) -> None:
-    handler, main = node(2, 2), threading.get_ident()
-    earlier = signal.signal(signal.SIGUSR1, lambda *_: handler.shutdown())
-
-    def send_signal() -> None:
-        assert wait_until(lambda: "1 of 2 nodes joined" in handler.rendezvous.waiting_for, 30)
-        signal.pthread_kill(main, signal.SIGUSR1)
-
-    sent = pool.submit(send_signal)
-    try:
-        with pytest.raises(RendezvousClosedError):
-            handler.next_rendezvous()
-    finally:
-        sent.result()
-        signal.signal(signal.SIGUSR1, earlier)
-    assert not handler.rendezvous.hosts_store
 
 
 @pytest.mark.parametrize("place", [0, 2], ids=["first", "last"])
@@ -233,59 +152,6 @@ def test_a_launch_that_has_ended_holds_no_thread_or_socket(etcd_server: EtcdServ
     assert call_in_fork(list_leftovers) == []
 
 
-def test_a_process_group_can_clone_the_store_of_an_earlier_round(node: Node) -> None:
-    handler = node(1, 1)
-    store = dist.PrefixStore("group", handler.next_rendezvous().store)
-    handler.next_rendezvous()
-    clone = store.clone()
-    gc.collect()
-    assert [clone.add("count", 1), store.add("count", 1), clone.clone().add("count", 1)] == [1, 2, 3]
-
-
-@only_c10d
-@pytest.mark.skipif(not hasattr(dist.ProcessGroup, "split_group"), reason="this torch cannot split a group")
-def test_a_group_on_the_store_can_be_split(node: Node) -> None:
-    dist.init_process_group("cpu:gloo", store=node(1, 1).next_rendezvous().store, rank=0, world_size=1)
-    try:
-        assert dist.group.WORLD.split_group([0]).size() == 1
-    finally:
-        dist.destroy_process_group()
-
-
-@only_c10d
-def test_a_clone_waits_beside_its_store_and_clones_use_up_no_sockets(node: Node, pool: ThreadPoolExecutor) -> None:
-    store = dist.PrefixStore("group", node(1, 1).next_rendezvous().store)
-    waiting = pool.submit(store.clone().get, "key")
-    assert not wait_until(waiting.done, 0.2)
-    store.clone().set("key", "value")
-    assert waiting.result(10) == b"value"
-    before = resources()
-    assert [store.clone().add("count", 1) for _ in range(50)][-1] == 50
-    assert resources() <= before
-
-
-@pytest.mark.skipif(not hasattr(dist, "QueueEmptyError"), reason="this torch has no queues")
-def test_the_members_share_the_queues_of_their_round(node: Node, pool: ThreadPoolExecutor) -> None:
-    handlers = [node(2, 2), node(2, 2)]
-    one, other = (info.store for info in meet(pool, *handlers))
-    first = pool.submit(other.queue_pop, "jobs")
-    for value in ("a", b"", "c", "d"):
-        one.queue_push("jobs", value)
-    assert [first.result(30), one.queue_len("jobs"), one.queue_pop("jobs"), other.queue_pop("jobs", False)] == [
-        b"a",
-        3,
-        b"",
-        b"c",
-    ]
-    later = meet(pool, *handlers)[0].store
-    assert later.queue_len("jobs") == 0
-    with pytest.raises(dist.QueueEmptyError):
-        later.queue_pop("jobs", block=False)
-    later.set_timeout(timedelta(seconds=0.2))
-    with pytest.raises(dist.DistStoreError):
-        later.queue_pop("jobs")
-
-
 @pytest.mark.parametrize(("asker", "question"), [(0, "num_nodes_waiting"), (1, "is_closed")])
 def test_members_agree_on_the_address_if_a_second_thread_sees_the_run_closed_just_before_a_join_returns(
     node: Node, pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, asker: int, question: str
@@ -312,108 +178,6 @@ def test_members_agree_on_the_address_if_a_second_thread_sees_the_run_closed_jus
     assert (judged.verdict, judged.rejection) == (HOLDS, None)
 
 
-def interrupt_at_line(number: int, call: Callable[[], object], signal_handler: Callable[[], object]) -> bool:
-    """Make the call, and run ``signal_handler`` before so many of its lines. Return False if it has fewer."""
-    lines = itertools.count()
-
-    def trace(frame: Any, event: str, _: object) -> Any:
-        if event == "line" and next(lines) == number:
-            signal_handler()
-        return trace
-
-    earlier = sys.gettrace()
-
-    def traced() -> Iterator[object]:
-        """An error at the end of an ``except`` block leaves ``sys.exc_info()`` set, but only within a generator."""
-        sys.settrace(trace)
-        try:
-            call()
-        finally:
-            sys.settrace(earlier)
-        yield
-
-    next(traced())
-    return next(lines) > number
-
-
-def press_ctrl_c() -> None:
-    raise KeyboardInterrupt
-
-
-def test_ctrl_c_at_any_line_of_a_join_leaves_no_member_and_the_node_can_join_again(node: Node) -> None:
-    handler = node(1, 1)
-    for line in itertools.count():
-        try:
-            assert not interrupt_at_line(line, handler.next_rendezvous, press_ctrl_c)
-            break
-        except KeyboardInterrupt:
-            assert not handler.rendezvous.living_nodes(), line
-    assert line > 10
-    assert handler.num_nodes_waiting() == 0
-
-
-def test_ctrl_c_at_any_line_of_a_question_leaves_the_member_in_its_round(node: Node) -> None:
-    handler = node(1, 1)
-    handler.next_rendezvous()
-    for line in itertools.count():
-        with contextlib.suppress(KeyboardInterrupt):
-            if not interrupt_at_line(line, handler.num_nodes_waiting, press_ctrl_c):
-                break
-        assert (handler.num_nodes_waiting(), handler.rendezvous.is_member) == (0, True), line
-
-
-@only_c10d
-@pytest.mark.parametrize("interrupted", ["next_rendezvous", "num_nodes_waiting", "leave"])
-def test_a_signal_handler_can_leave_at_any_line_of_a_call(node: Node, interrupted: str) -> None:
-    observer = node(1, 1)
-    for line in itertools.count():
-        handler = node(1, 1)
-        handler.next_rendezvous()
-        with contextlib.suppress(RendezvousClosedError):
-            if not interrupt_at_line(line, getattr(handler, interrupted), handler.leave):
-                break
-        assert (handler.num_nodes_waiting(), observer.rendezvous.living_nodes()) == (1, set()), line
-    assert not observer.is_closed()
-
-
-@only_c10d
-def test_two_signals_at_once_leave_no_join_behind(node: Node, pool: ThreadPoolExecutor) -> None:
-    """The handler of the second one raises in the first function that the first one's exception calls."""
-    handler, main = node(2, 2), threading.get_ident()
-
-    def raise_in_next_function(*_: object) -> None:
-        sys.setprofile(lambda _, event, __: event == "call" and press_ctrl_c())
-        raise KeyboardInterrupt
-
-    def send_signal() -> None:
-        assert wait_until(lambda: "1 of 2 nodes joined" in handler.rendezvous.waiting_for, 30)
-        signal.pthread_kill(main, signal.SIGUSR1)
-
-    earlier = signal.signal(signal.SIGUSR1, raise_in_next_function)
-    sent = pool.submit(send_signal)
-    try:
-        with pytest.raises(KeyboardInterrupt):
-            handler.next_rendezvous()
-    finally:
-        sys.setprofile(None)
-        sent.result()
-        signal.signal(signal.SIGUSR1, earlier)
-    assert wait_until(lambda: not handler.rendezvous.living_nodes(), 30)
-
-
-@only_c10d
-def test_a_signal_handler_that_has_interrupted_a_log_line_can_join_and_shut_down(
-    node: Node, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level(logging.INFO, "rallypoint")
-    handler = node(1, 1)
-    with caplog.handler.lock, logging._lock:
-        assert handler.next_rendezvous().rank == 0
-        handler.leave()
-        assert handler.shutdown()
-    assert "rank 0 of 1" in caplog.text
-
-
 @pytest.mark.parametrize("node", ["etcd"], indirect=True)
 def test_a_handler_that_has_left_does_not_disturb_its_successor_on_the_same_rendezvous(node: Node) -> None:
     old = node(1, 1)
@@ -423,16 +187,6 @@ def test_a_handler_that_has_left_does_not_disturb_its_successor_on_the_same_rend
     assert (old.num_nodes_waiting(), old.shutdown()) == (1, True)
     assert (new.num_nodes_waiting(), new.is_closed()) == (0, False)
     new.leave()
-
-
-@only_c10d
-def test_a_signal_handler_that_has_interrupted_a_wait_in_the_store_can_leave(node: Node) -> None:
-    observer, handler = node(1, 1), node(1, 1)
-    store = handler.next_rendezvous().store
-    with store._unchecked._lock:
-        handler.leave()
-        assert not handler.rendezvous.owner.state.turns
-    assert not observer.rendezvous.living_nodes()
 
 
 @only_c10d
