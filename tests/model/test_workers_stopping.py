@@ -420,7 +420,6 @@ def test_only_a_descendant_that_may_train_has_to_end(signalled, living, trainers
         ({"is_fork": True}, False),
         ({"is_fork": True, "holds_device": True}, True),
         ({"has_loaded_torch": True}, False),
-        ({"has_loaded_torch": True, "has_hook": True}, True),
         ({"is_rank": True}, True),
         ({"is_rank": True, "is_attached": False}, False),
         ({"uses_store": True, "is_attached": False}, True),
@@ -457,10 +456,9 @@ PLAIN, WITH_TORCH = WorkerStatus(), WorkerStatus(uses_torch=True)
         ([(WITH_TORCH, False), (WITH_TORCH, True)], {0}),
         ([(PLAIN, False), (WITH_TORCH, True)], {1}),
         ([(PLAIN, True), (PLAIN, True)], {0, 1}),
-        ([(WITH_TORCH, False, "upload.py"), (WITH_TORCH._replace(collectives={"0": 1}), True, "train.py")], {1}),
-        ([(WITH_TORCH._replace(has_left_groups=True), False, "train.py"), (PLAIN, True, "train.py")], {0, 1}),
+        ([(WITH_TORCH, False), (WITH_TORCH._replace(collectives={"0": 1}), True)], {0, 1}),
     ],
-    ids=["detached upload", "helper", "upload with torch", "detached trainer", "all detached", "rank", "next try"],
+    ids=["detached upload", "helper", "upload with torch", "detached trainer", "all detached", "communicates"],
 )
 def test_a_wrappers_upload_or_helper_is_not_taken_for_its_script(programs, scripts):
     of_rank_0 = [descendants.Program(pid, 0, *facts) for pid, facts in enumerate(programs)]

@@ -28,7 +28,8 @@ workers that run. ``deadline SECONDS`` sets the time, on the clock of ``now``, a
 be ``inf``. The input ends when the agent dies. Two orders take effect only then: ``stop SECONDS`` leaves the
 processes until that time to end by themselves, and ``signal NUMBER PID...`` names the workers that still lack that
 stop's signal. It goes to their process groups. ``scripts PID...`` names the workers with their scripts and wrappers,
-in place of the earlier ones. After ``round 0``, these outlive the agent. ``ranks`` says that the ranks are known.
+in place of the earlier ones. After ``round 0``, these outlive the agent.
+``ranks known`` and ``ranks unknown`` pass on what ``descendants.are_ranks_known`` says.
 Standard output: a line with the round's token, before its processes are killed because of the deadline.
 Standard error: the agent's log, which gets a line for each process that is killed.
 
@@ -410,7 +411,7 @@ def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
                     round.script_sessions = _read_sessions(scripts := [int(value) for value in values])
                     held = hold_processes(() if round.token else scripts, held)
                 elif command == b"ranks":
-                    round.are_ranks_known = True
+                    round.are_ranks_known = values == [b"known"]
                 elif command == b"stop":
                     [round.stop_deadline] = map(float, values)
                 elif command == b"signal":

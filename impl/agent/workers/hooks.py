@@ -65,7 +65,6 @@ class _Connection:
         lineage = procfs.list_lineage(pid)
         self.session = lineage[0].session if lineage else None
         self.wrappers = {process.pid for process in lineage[1:]}
-        self.file = procfs.read_program_file(pid)
         self.local_rank: int | None = None
         self.status = WorkerStatus()
         self.stacks: list[str] = []
@@ -150,7 +149,7 @@ class WorkerHooks:
     def list_programs(self) -> list[Program]:
         attached = (None, *self.worker_sessions)  # A short program can end before its session is read.
         known = (each for each in self._connections if each.local_rank is not None)
-        return [Program(it.pid, it.local_rank, it.status, it.session not in attached, it.file) for it in known]
+        return [Program(it.pid, it.local_rank, it.status, it.session not in attached) for it in known]
 
     def list_scripts(self) -> set[int]:
         """Return the running programs that may be training scripts."""

@@ -60,10 +60,10 @@ def tell_of_signal(process: guard.Process | None, number: int) -> None:
 
 
 def _kill_late_trainers(members: Sequence[guard.Process], store_port: int | None) -> None:
-    """Kill those processes of an earlier round that have connected to its store only after their stop."""
+    """Kill those processes of an earlier round that have joined a process group on its port only after their stop."""
     connections = procfs.read_connections([it.pid for it in members])
     connected = {pid for pid, some in connections.items() if any(it.remote_port == store_port for it in some)}
-    living = [_describe(it)._replace(uses_store=it.pid in connected) for it in members]
+    living = [_describe(it)._replace(is_rank=it.pid in connected and guard.has_process_group(it.pid)) for it in members]
     trainers = descendants.find_trainers(SignalHistory(), living, ()).trainers
     for process in members:
         if process.pid in trainers and not guard.is_cleaner(process.pid):
@@ -134,9 +134,9 @@ class WorkerProcesses:
 
     def _name_scripts(self) -> None:
         self._hooks.receive()
-        if not self._are_ranks_known and descendants.are_ranks_known(self._hooks.list_programs(), self._all_pids):
-            self._are_ranks_known = True
-            self._guard.tell("ranks")
+        if descendants.are_ranks_known(self._hooks.list_programs(), self._all_pids) != self._are_ranks_known:
+            self._are_ranks_known = not self._are_ranks_known
+            self._guard.tell("ranks", "known" if self._are_ranks_known else "unknown")
         workers, scripts = set(self._pids.values()), self._hooks.list_scripts() | self._hooks.list_wrappers()
         if workers | scripts != self._named and not self._is_released:
             self._named = workers | scripts
@@ -262,7 +262,7 @@ class WorkerProcesses:
         """Note in the history which of these processes may train. Return the connections that were read for that."""
         connections = procfs.read_connections([it.pid for it in members if it.name != DATA_LOADER_NAME])
         self._name_scripts()
-        programs = self._hooks.list_programs()
+        has_used_device = any(it.status.device for it in self._hooks.list_programs())
 
         def describe(process: guard.Process) -> descendants.Process:
             is_attached = process.session in self._sessions and process.pid not in self._pids.values()
@@ -274,8 +274,7 @@ class WorkerProcesses:
                 is_rank=process.pid not in self._pids.values()
                 and guard.has_process_group(process.pid)
                 and guard.read_variable(process.pid, "MASTER_PORT") == str(self._store_port),
-                holds_device=process.is_fork and any(it.status.device for it in programs),
-                has_hook=any(it.pid == process.pid for it in programs),
+                holds_device=process.is_fork and has_used_device,
             )
 
         scripts = self._hooks.list_scripts() | self._hooks.list_wrappers()

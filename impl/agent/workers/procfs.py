@@ -34,12 +34,6 @@ def runs_fork_server(pid: int) -> bool:
     return FORK_SERVER_COMMAND in _read_file(pid, "cmdline")
 
 
-def read_program_file(pid: int) -> str:
-    """Return the file or module that a Python process runs, or the value of an interpreter's option before it."""
-    arguments = os.fsdecode(_read_file(pid, "cmdline")).split("\0")[1:]
-    return next((each for each in arguments if not each.startswith("-")), "")
-
-
 def read_sample(status: WorkerStatus, pid: int, family: Iterable[int]) -> Sample:
     fields = _read_fields(pid, "status")
     awaits_disk = b"disk sleep" in fields.get(b"State", b"")

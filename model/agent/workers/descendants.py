@@ -38,8 +38,6 @@ class Process(NamedTuple):
     is_attached: bool = False
     """Whether it is still in a worker's session. This and the following are looked up only for leftovers."""
     has_loaded_torch: bool = False
-    has_hook: bool = False
-    """Whether a worker's wrapper has started it, and not its script."""
     uses_store: bool = False
     """Whether it is connected to the store of the round's workers."""
     is_rank: bool = False
@@ -56,12 +54,6 @@ class Program(NamedTuple):
     status: WorkerStatus
     is_detached: bool
     """Whether it has left its worker's session."""
-    file: str = ""
-    """The file or the module that it runs."""
-
-    @property
-    def has_had_group(self) -> bool:
-        return bool(self.status.collectives) or self.status.has_left_groups
 
 
 class Delivery(NamedTuple):
@@ -148,26 +140,24 @@ def note_leftovers(history: SignalHistory, living: Sequence[Process]) -> SignalH
     return history._replace(signalled=frozenset(signalled), known=history.known | {process.pid for process in living})
 
 
-def are_ranks_known(programs: Sequence[Program], local_ranks: Collection[int]) -> bool:
-    """Return whether each worker has been seen to run a program with a process group, which is then its rank."""
-    return bool(local_ranks) and {each.local_rank for each in programs if each.has_had_group} >= set(local_ranks)
+def are_ranks_known(oldest_first: Sequence[Program], local_ranks: Collection[int]) -> bool:
+    """Return whether the latest program of each worker has had a process group, and so is that worker's rank.
+
+    An earlier one proves nothing, because a wrapper may run a check or a first stage before its trainer.
+    """
+    latest = {each.local_rank: each.status for each in oldest_first}
+    ranks = {local_rank for local_rank, status in latest.items() if status.collectives or status.has_left_groups}
+    return bool(local_ranks) and ranks.issuperset(local_ranks)
 
 
 def choose_scripts(programs: Sequence[Program]) -> set[int]:
     """Return the programs that may be training scripts, and not an upload or a helper of their wrapper.
 
-    If a program of a worker has had a process group, its scripts are all runs of that file. Otherwise they use torch
-    if any of its programs does, and among those they are not detached unless all are.
+    A worker's scripts use torch if any of its programs does. Among those, they are not detached unless all are.
     """
-    ranks = {(each.local_rank, each.file) for each in programs if each.has_had_group}
-
-    def rate(program: Program) -> tuple[bool, ...]:
-        is_rank = (program.local_rank, program.file) in ranks
-        return (True,) if is_rank else (False, program.status.uses_torch, not program.is_detached)
-
-    ratings = {each.pid: rate(each) for each in programs}
+    ratings = {each.pid: (each.status.uses_torch, not each.is_detached) for each in programs}
     best = {each.local_rank: ratings[each.pid] for each in sorted(programs, key=lambda each: ratings[each.pid])}
-    return {each.pid for each in programs if ratings[each.pid] == best[each.local_rank]}
+    return {each.pid for each in programs if each.status.collectives or ratings[each.pid] == best[each.local_rank]}
 
 
 def find_trainers(
@@ -176,9 +166,8 @@ def find_trainers(
     """Note in the history which descendants may train, or keep the next round from its device.
 
     * A script, a program that is connected to the workers' store, and the wrappers above these.
-    * In a worker's session: a rank, a wrapper's program with torch that outlives their signal, the wrappers of both,
-      and a copy of the worker that holds a device. A rank need not be connected, because the store may have ended.
-      What the worker's signal handler has started does not count.
+    * In a worker's session: a rank with its wrappers, and a copy of the worker that holds a device. A rank need not be
+      connected, because the store may have ended. What the worker's signal handler has started does not count.
     * Unless the ranks are known: also a detached rank, and in a worker's session any copy and any program with torch.
     * The children that all these have in their own groups, such as a trainer that a wrapper has started again.
     """
@@ -187,7 +176,7 @@ def find_trainers(
     attached = [it for it in members.values() if it.is_attached]
     attached = [it for it in attached if it.group not in history.groups or {it.pid, it.parent} & earlier]
     wrapped = [it.pid for it in members.values() if it.pid in scripts or (it.uses_store and not it.is_fork)]
-    wrapped += [it.pid for it in attached if it.is_rank or (it.has_hook and it.has_loaded_torch and it.pid in earlier)]
+    wrapped += [it.pid for it in attached if it.is_rank]
     if not are_ranks_known:
         wrapped += [it.pid for it in members.values() if it.is_rank and not it.is_attached]
         wrapped += [it.pid for it in attached if it.has_loaded_torch and not it.is_fork]

@@ -31,12 +31,14 @@ LATE_TRAINER = """if True:
     while not os.path.exists("connect"):
         time.sleep(0.05)
     connection = socket.create_connection(("127.0.0.1", os.environ["MASTER_PORT"]))
+    open("/proc/self/comm", "wb", buffering=0).write(b"pt_gloo_runloop")
     time.sleep(100)
 """
+"""From outside, this looks like a rank once the test has let it connect."""
 
 
 @isolated(120)
-def test_a_restart_leaves_them_and_ends_a_process_that_connects_to_the_store_later():
+def test_a_restart_leaves_them_and_ends_a_process_that_becomes_a_rank_later():
     script = f"""{PRELUDE}
         dist.init_process_group("gloo")
         uploads = [os.fork() or time.sleep(100), start(WITH_TORCH), start(WITH_TORCH, start_new_session=True)]
@@ -59,17 +61,20 @@ def test_a_restart_leaves_them_and_ends_a_process_that_connects_to_the_store_lat
 
 
 @isolated(120)
-def test_a_restart_leaves_the_upload_that_a_wrapper_starts_after_its_rank_has_failed():
+def test_a_restart_ends_a_trainer_that_is_still_starting_after_an_earlier_program_with_a_group():
     script = f"""{PRELUDE}
-        dist.init_process_group("gloo"), sys.exit(1)
+        if sys.argv[1] == "check":
+            dist.init_process_group("gloo"), sys.exit()
+        say("loading", child=start(WITH_TORCH)), time.sleep(100)
     """
-    job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "")
-    job.write("upload.py", "import os, time, torch; print(os.getpid(), flush=True); time.sleep(100)")
-    upload = f"{sys.executable} upload.py > upload & until [ -s upload ]; do sleep 0.1; done"
-    job.command = ["sh", "-c", f"{sys.executable} train.py && exit; {upload}; exit 1"]
+    job, run = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, ""), f"{sys.executable} train.py"
+    first_round = f"{run} check; timeout 100 {run} trainer & until [ -e fail ]; do sleep 0.1; done; exit 1"
+    job.command = ["sh", "-c", f"[ -e fail ] && exec {run}; {first_round}"]
     job.start("A")
+    (trainer,) = job.hears("loading")
+    job.touch("fail")
     job.hears("restarted")
-    assert is_alive(int((job.path / "upload").read_text()))
+    assert (is_alive(trainer["pid"]), is_alive(trainer["child"])) == (False, False)
     job.touch("finish")
     job.ends(A=0)
 
