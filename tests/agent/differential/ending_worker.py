@@ -1,5 +1,6 @@
 """The worker of ``composed_endings.py``. In the first round it waits for its orders, and in any other it only saves."""
 
+import fcntl
 import json
 import os
 import signal
@@ -24,14 +25,16 @@ WITH_TORCH = """if True:
 
 
 def start_upload(name, kind, is_detached):
-    command = ["sh", "-c", UPLOAD, name]
     if kind == "fork":
         if pid := os.fork():
             return pid
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         if is_detached:
             os.setsid()
-        os._exit(subprocess.call(command))
+        fcntl.flock(os.open("servers.lock", os.O_RDONLY), fcntl.LOCK_SH)
+        Path(f"{name}.uploaded").write_text("weights")
+        os._exit(0)
+    command = ["sh", "-c", UPLOAD, name]
     if kind == "torch":
         command = [sys.executable, "-S", "-c", WITH_TORCH, *command]
     return subprocess.Popen(command, start_new_session=is_detached).pid
