@@ -141,7 +141,8 @@ class _InferredEtcd3(InferredStore):
 
     def _after_late(self, kind: type, record: Record) -> Iterator[Store]:
         """Yield the store after each lost write of this kind that would change it, and can precede the record."""
-        before = replace(self.store, leases=tuple({*self.store.leases, *self._granted}))
+        revision = min(self.store.revision, record.index - 1)  # A later one may belong to a recorded write.
+        before = replace(self.store, leases=tuple({*self.store.leases, *self._granted}), revision=revision)
         writes = (request for request in self._lost_writes(record.index) if isinstance(request.then[0], kind))
         stores = (etcd.apply(before, request)[0] for request in writes)
         return (store for store in stores if store != before)

@@ -8,6 +8,7 @@ from etcd3_walks import Simulation, walk
 from rallypoint.model.etcd3 import store as etcd
 from rallypoint.model.etcd3 import worker as machine
 from rallypoint.testing.traces.record import ASK, Attempt, Record
+from rallypoint.testing.traces.replay import replay
 from rallypoint.testing.traces.timeline import timeline
 from rallypoint.testing.traces.validation import judge_by_tlc
 
@@ -135,6 +136,23 @@ def join_with_a_revived_lease(is_grant_late=True):
     job.perform(join)
     job.step(0)
     return job
+
+
+def test_the_model_gives_a_lost_write_no_revision_of_a_later_one():
+    """Node 0 cannot tell whether its lost write or the end of its lease has made it fail. Then it joins again."""
+    job = Simulation(3, 1, 2)
+    job.step(2, 2, 1, 1)
+    job.expire(1)
+    job.expire(2)
+    job.lose(0)
+    job.step(0, 0, 0)
+    job.move(0, machine.last_call_over(job.workers[0]))
+    job.lose(0, applied=False)
+    job.expire(0)
+    job.step(0, 0)
+    job.move(0, machine.lease_lost(job.rules, job.workers[0]))
+    job.step(0, 0, 0)
+    assert replay(*job.run).requests == 11
 
 
 def refusals(runs):
