@@ -417,8 +417,7 @@ def test_only_a_descendant_that_may_train_has_to_end(signalled, living, trainers
 @pytest.mark.parametrize(
     ("facts", "must_end"),
     [
-        ({"is_fork": True}, False),
-        ({"is_fork": True, "holds_device": True}, True),
+        ({"is_fork": True}, True),
         ({"has_loaded_torch": True}, False),
         ({"is_rank": True}, True),
         ({"is_rank": True, "is_attached": False}, False),

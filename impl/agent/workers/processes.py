@@ -262,7 +262,6 @@ class WorkerProcesses:
         """Note in the history which of these processes may train. Return the connections that were read for that."""
         connections = procfs.read_connections([it.pid for it in members if it.name != DATA_LOADER_NAME])
         self._name_scripts()
-        has_used_device = any(it.status.device for it in self._hooks.list_programs())
 
         def describe(process: guard.Process) -> descendants.Process:
             is_attached = process.session in self._sessions and process.pid not in self._pids.values()
@@ -274,7 +273,6 @@ class WorkerProcesses:
                 is_rank=process.pid not in self._pids.values()
                 and guard.has_process_group(process.pid)
                 and guard.read_variable(process.pid, "MASTER_PORT") == str(self._store_port),
-                holds_device=process.is_fork and has_used_device,
             )
 
         scripts = self._hooks.list_scripts() | self._hooks.list_wrappers()

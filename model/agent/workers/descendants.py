@@ -42,8 +42,6 @@ class Process(NamedTuple):
     """Whether it is connected to the store of the round's workers."""
     is_rank: bool = False
     """Whether it has the round's ``MASTER_PORT`` and a process group. A fork does not inherit that group's threads."""
-    holds_device: bool = False
-    """Whether it is a fork in a round that has used a device. Such a fork keeps the device's memory allocated."""
 
 
 class Program(NamedTuple):
@@ -163,12 +161,13 @@ def choose_scripts(programs: Sequence[Program]) -> set[int]:
 def find_trainers(
     history: SignalHistory, living: Sequence[Process], scripts: Collection[int], *, are_ranks_known: bool = False
 ) -> SignalHistory:
-    """Note in the history which descendants may train, or keep the next round from its device.
+    """Note in the history which descendants may train.
 
     * A script, a program that is connected to the workers' store, and the wrappers above these.
-    * In a worker's session: a rank with its wrappers, and a copy of the worker that holds a device. A rank need not be
-      connected, because the store may have ended. What the worker's signal handler has started does not count.
-    * Unless the ranks are known: also a detached rank, and in a worker's session any copy and any program with torch.
+    * In a worker's session: a rank with its wrappers, and a copy of the worker, which has a stale model and holds its
+      device and its ports. A rank need not be connected, because the store may have ended. What the worker's signal
+      handler has started does not count.
+    * Unless the ranks are known: also a detached rank, and a program with torch in a worker's session.
     * The children that all these have in their own groups, such as a trainer that a wrapper has started again.
     """
     members = {process.pid: process for process in living if not process.is_cleaner}
@@ -183,8 +182,7 @@ def find_trainers(
     for pid in wrapped:
         wrapped += {members[pid].parent} & members.keys()
     wrappers = history.wrappers.union(wrapped).intersection(members)
-    copies = [it for it in attached if it.is_fork and it.name not in SHELLS]
-    found = [*wrappers, *(it.pid for it in copies if it.holds_device or not are_ranks_known)]
+    found = [*wrappers, *(it.pid for it in attached if it.is_fork and it.name not in SHELLS)]
     for pid in found:
         children = {it.pid for it in members.values() if it.parent == pid and it.group == members[pid].group}
         found += children.difference(found)

@@ -55,7 +55,7 @@ def main(node, case):
         sys.exit(1)
 
     if f" {node[0]} trains\n" not in Path("facts").read_text():
-        if any(kind != "shell" for *_, kind in case["uploads"]):  # Only beside a known rank are these no trainers.
+        if any(kind == "torch" for *_, kind in case["uploads"]):  # Only beside a known rank is that no trainer.
             import torch.distributed as dist
 
             dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)

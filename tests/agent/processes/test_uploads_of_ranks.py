@@ -1,4 +1,4 @@
-"""Once a worker has had a process group, an upload stays even if it is a fork or uses torch."""
+"""Once a worker has had a process group, an upload stays even if it uses torch."""
 
 import socket
 import sys
@@ -41,7 +41,7 @@ LATE_TRAINER = """if True:
 def test_a_restart_leaves_them_and_ends_a_process_that_becomes_a_rank_later():
     script = f"""{PRELUDE}
         dist.init_process_group("gloo")
-        uploads = [os.fork() or time.sleep(100), start(WITH_TORCH), start(WITH_TORCH, start_new_session=True)]
+        uploads = [start(WITH_TORCH), start(WITH_TORCH, start_new_session=True)]
         late = subprocess.Popen([sys.executable, "-S", "-c", {LATE_TRAINER!r}])
         say("started", uploads=uploads, late=late.pid, port=os.environ["MASTER_PORT"])
         wait_for("fail"), sys.exit(1)
