@@ -139,13 +139,12 @@ def note_leftovers(history: SignalHistory, living: Sequence[Process]) -> SignalH
 
 
 def are_ranks_known(oldest_first: Sequence[Program], local_ranks: Collection[int]) -> bool:
-    """Return whether the latest program of each worker has had a process group, and so is that worker's rank.
+    """Return whether the latest program of each worker has a process group, or has ended with one.
 
-    An earlier one proves nothing, because a wrapper may run a check or a first stage before its trainer.
+    That program is then the worker's rank. A group that was left proves nothing, because a trainer may follow it.
     """
     latest = {each.local_rank: each.status for each in oldest_first}
-    ranks = {local_rank for local_rank, status in latest.items() if status.collectives or status.has_left_groups}
-    return bool(local_ranks) and ranks.issuperset(local_ranks)
+    return bool(local_ranks) and all(latest.get(each, WorkerStatus()).collectives for each in local_ranks)
 
 
 def choose_scripts(programs: Sequence[Program]) -> set[int]:
@@ -163,11 +162,11 @@ def find_trainers(
 ) -> SignalHistory:
     """Note in the history which descendants may train.
 
-    * A script, a program that is connected to the workers' store, and the wrappers above these.
-    * In a worker's session: a rank with its wrappers, and a copy of the worker, which has a stale model and holds its
-      device and its ports. A rank need not be connected, because the store may have ended. What the worker's signal
-      handler has started does not count.
-    * Unless the ranks are known: also a detached rank, and a program with torch in a worker's session.
+    * A script, a rank, a program that is connected to the workers' store, and the wrappers above these. A rank need
+      not be connected, because the store may have ended.
+    * In a worker's session: a copy of the worker, which has a stale model and holds its device and its ports. Unless
+      the ranks are known, also a program that has loaded torch, with its wrappers.
+    * What the worker's signal handler has started in that session counts only if it is connected.
     * The children that all these have in their own groups, such as a trainer that a wrapper has started again.
     """
     members = {process.pid: process for process in living if not process.is_cleaner}
@@ -175,10 +174,8 @@ def find_trainers(
     attached = [it for it in members.values() if it.is_attached]
     attached = [it for it in attached if it.group not in history.groups or {it.pid, it.parent} & earlier]
     wrapped = [it.pid for it in members.values() if it.pid in scripts or (it.uses_store and not it.is_fork)]
-    wrapped += [it.pid for it in attached if it.is_rank]
-    if not are_ranks_known:
-        wrapped += [it.pid for it in members.values() if it.is_rank and not it.is_attached]
-        wrapped += [it.pid for it in attached if it.has_loaded_torch and not it.is_fork]
+    wrapped += [it.pid for it in members.values() if it.is_rank and (it in attached or not it.is_attached)]
+    wrapped += [it.pid for it in attached if it.has_loaded_torch and not (it.is_fork or are_ranks_known)]
     for pid in wrapped:
         wrapped += {members[pid].parent} & members.keys()
     wrappers = history.wrappers.union(wrapped).intersection(members)

@@ -1,4 +1,4 @@
-"""Once a worker has had a process group, an upload stays even if it uses torch."""
+"""If a worker has a process group, an upload stays even if it uses torch."""
 
 import socket
 import sys
@@ -13,6 +13,8 @@ from rallypoint.testing.agent.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
+NAME_THREAD = "open('/proc/self/comm', 'wb', buffering=0).write(b'pt_gloo_runloop')"
+"""From outside, this looks like a process group."""
 PRELUDE = f"""
         import subprocess
         import torch.distributed as dist
@@ -22,19 +24,18 @@ PRELUDE = f"""
             return child.pid
         if ROUND > 1:
             say("restarted"), wait_for("finish"), sys.exit()
-        WITH_TORCH = {LOAD_TORCH!r}
+        WITH_TORCH, WITH_GROUP = {LOAD_TORCH!r}, {NAME_THREAD!r}
 """
 
 
-LATE_TRAINER = """if True:
+LATE_TRAINER = f"""if True:
     import os, socket, time
     while not os.path.exists("connect"):
         time.sleep(0.05)
     connection = socket.create_connection(("127.0.0.1", os.environ["MASTER_PORT"]))
-    open("/proc/self/comm", "wb", buffering=0).write(b"pt_gloo_runloop")
+    {NAME_THREAD}
     time.sleep(100)
 """
-"""From outside, this looks like a rank once the test has let it connect."""
 
 
 @isolated(120)
@@ -79,14 +80,32 @@ def test_a_restart_ends_a_trainer_that_is_still_starting_after_an_earlier_progra
     job.ends(A=0)
 
 
+@pytest.mark.parametrize(
+    "trainer",
+    ["(dist.destroy_process_group(), start(WITH_TORCH))[1]", "start(WITH_GROUP, start_new_session=True)"],
+    ids=["a second stage that is still starting", "a detached one with a group"],
+)
+@isolated(120)
+def test_a_restart_ends_the_trainer_that_a_rank_has_started(trainer):
+    script = f"""{PRELUDE}
+        dist.init_process_group("gloo")
+        say("started", trainer={trainer}), sys.exit(1)
+    """
+    job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A")
+    job.hears("restarted")
+    assert not is_alive(job.said("started")[0]["trainer"])
+
+
 @isolated(120)
 def test_the_guard_leaves_a_detached_one():
     script = f"""{PRELUDE}
         dist.init_process_group("gloo")
         from rallypoint_hook import hooks
-        while not hooks[0]._collectives._had_groups:
-            time.sleep(0.05)
-        time.sleep(1), say("started", upload=start(WITH_TORCH, start_new_session=True)), time.sleep(100)
+        for _ in range(3):  # The agent has told its guard of an answer by the time that it asks again.
+            last = hooks[0]._collectives._counts
+            while hooks[0]._collectives._counts is last:
+                time.sleep(0.05)
+        say("started", upload=start(WITH_TORCH, start_new_session=True)), time.sleep(100)
     """
     job = ScriptJob(C10D, "1:2").runs(script, "A", conf="last_call_timeout=1")
     (worker,) = job.hears("started")
