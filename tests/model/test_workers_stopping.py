@@ -419,6 +419,7 @@ def test_only_a_descendant_that_may_train_has_to_end(signalled, living, trainers
     [
         ({"is_fork": True}, True),
         ({"has_loaded_torch": True}, False),
+        ({"has_loaded_torch": True, "started_at": 11}, True),
         ({"is_rank": True}, True),
         ({"is_rank": True, "is_attached": False}, True),
         ({"uses_store": True, "is_attached": False}, True),
@@ -428,7 +429,7 @@ def test_only_a_descendant_that_may_train_has_to_end(signalled, living, trainers
 def test_beside_known_ranks_a_descendant_does_not_end_just_because_it_uses_torch(facts, must_end):
     living = [Process(2, AGENT, WORKER, is_attached=True)._replace(**facts)]
     history = descendants.note_stop(SignalHistory(), {WORKER}, living)
-    assert bool(descendants.find_trainers(history, living, (), are_ranks_known=True).trainers) == must_end
+    assert bool(descendants.find_trainers(history, living, (), known_until=10).trainers) == must_end
 
 
 def test_a_victims_upload_gets_the_signal_of_its_group_and_is_never_killed():

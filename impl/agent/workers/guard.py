@@ -1,8 +1,8 @@
 """Finds the processes of a round, and kills them when their agent dies or their time is up.
 
 It kills whole sessions: those of the workers and their scripts, and those in which a program has loaded torch, with the
-sessions of its wrappers. Once the ranks are known, such a program counts only if it has a process group. Any other
-session may hold an upload, and stays. Until the guard knows the workers, it kills all.
+sessions of its wrappers. Such a program counts only if it has a process group, or has started after the ranks were last
+known. Any other session may hold an upload, and stays. Until the guard knows the workers, it kills all.
 
 If the agent dies in a stop, the guard lets the processes run until the stop's timeout or the workers' lifetime is over,
 whichever comes first. It passes on a signal that the agent has received and not passed on yet. It sends no other
@@ -29,7 +29,7 @@ be ``inf``. The input ends when the agent dies. Two orders take effect only then
 processes until that time to end by themselves, and ``signal NUMBER PID...`` names the workers that still lack that
 stop's signal. It goes to their process groups. ``scripts PID...`` names the workers with their scripts and wrappers,
 in place of the earlier ones. After ``round 0``, these outlive the agent.
-``ranks known`` and ``ranks unknown`` pass on what ``descendants.are_ranks_known`` says.
+``ranks SECONDS`` passes on what ``descendants.ranks_known_until`` says.
 Standard output: a line with the round's token, before its processes are killed because of the deadline.
 Standard error: the agent's log, which gets a line for each process that is killed.
 
@@ -91,6 +91,8 @@ class Process(NamedTuple):
     cpu_ticks: int
     ignores_stop_signals: bool = False
     """Whether it ignores or blocks both SIGINT and SIGTERM, as a resource tracker does from its start."""
+    started_at: float = 0.0
+    """The end of the tick in which it has started, on the clock of ``now``."""
 
 
 class ProcessFamily:
@@ -175,7 +177,7 @@ class Round:
         """Those of the workers. They still count when a worker has ended."""
         self.script_sessions: set[int] = set()
         """These can change, because an upload counts as a script while it is its worker's only Python program."""
-        self.are_ranks_known = False
+        self.ranks_known_until = -math.inf
         self._killed: set[int] = set()
 
     def doom(self, reason: bytes) -> None:
@@ -185,7 +187,8 @@ class Round:
         """
         self._doom_sessions(reason)
         members = {it.pid: it for it in self.family.list_members(()) if it.is_alive and not self._may_train(it)}
-        found = list(filter(has_process_group if self.are_ranks_known else has_loaded_torch, members))
+        later = {it.pid for it in members.values() if it.started_at > self.ranks_known_until}
+        found = [pid for pid in members if (has_loaded_torch if pid in later else has_process_group)(pid)]
         for pid in found:
             found += {members[pid].parent} & members.keys()
         if found:
@@ -338,8 +341,9 @@ def read_process(pid: int, entry: str = "stat") -> Process | None:
         is_fork = bool(int(fields[6]) & PF_FORKNOEXEC)
         parent, group, session = map(int, fields[1:4])
         cpu_ticks = int(fields[11]) + int(fields[12])
-        ignores_stop_signals = (int(fields[29]) | int(fields[30])) & STOP_SIGNALS_MASK == STOP_SIGNALS_MASK
-        return Process(pid, name, parent, group, session, is_alive, is_fork, cpu_ticks, ignores_stop_signals)
+        ignores_stops = (int(fields[29]) | int(fields[30])) & STOP_SIGNALS_MASK == STOP_SIGNALS_MASK
+        started_at = (int(fields[19]) + 1) / os.sysconf("SC_CLK_TCK")
+        return Process(pid, name, parent, group, session, is_alive, is_fork, cpu_ticks, ignores_stops, started_at)
     return None
 
 
@@ -411,7 +415,7 @@ def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
                     round.script_sessions = _read_sessions(scripts := [int(value) for value in values])
                     held = hold_processes(() if round.token else scripts, held)
                 elif command == b"ranks":
-                    round.are_ranks_known = values == [b"known"]
+                    round.ranks_known_until = float(values[0])
                 elif command == b"stop":
                     [round.stop_deadline] = map(float, values)
                 elif command == b"signal":

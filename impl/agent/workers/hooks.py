@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 
 from rallypoint.impl.agent.workers import procfs, startup
-from rallypoint.impl.agent.workers.guard import mark_by_environment
+from rallypoint.impl.agent.workers.guard import mark_by_environment, now
 from rallypoint.impl.agent.workers.startup.rallypoint_hook import (
     HOOK_VARIABLE,
     STACKS_SIGNAL,
@@ -70,10 +70,12 @@ class _Connection:
         self.stacks: list[str] = []
         self.is_open = True
         self.owes_answer = False
+        self.had_group_at = self._asked_at = -math.inf
         self._unanswered_since = math.inf
         self._unread = b""
 
     def ask(self) -> None:
+        self._asked_at = now()
         with suppress(OSError):
             self.socket.send(b"?", socket.MSG_NOSIGNAL)
             self.owes_answer = True
@@ -107,6 +109,7 @@ class _Connection:
             self.owes_answer, self._unanswered_since = False, math.inf
             if not self.status.is_exiting:
                 self.status = make_status(**ast.literal_eval(line))
+                self.had_group_at = self._asked_at if self.status.collectives else self.had_group_at
         elif line == "None":
             self.owes_answer, self.status = False, self.status._replace(is_unreadable=True)
         elif line.startswith("!"):
@@ -149,7 +152,7 @@ class WorkerHooks:
     def list_programs(self) -> list[Program]:
         attached = (None, *self.worker_sessions)  # A short program can end before its session is read.
         known = (each for each in self._connections if each.local_rank is not None)
-        return [Program(it.pid, it.local_rank, it.status, it.session not in attached) for it in known]
+        return [Program(it.pid, it.local_rank, it.status, it.session not in attached, it.had_group_at) for it in known]
 
     def list_scripts(self) -> set[int]:
         """Return the running programs that may be training scripts."""

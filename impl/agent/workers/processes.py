@@ -99,7 +99,8 @@ class WorkerProcesses:
         self._kernel_kills: list[KillOnAgentDeath] = []
         self._owed_signal = 0
         self._signalled: set[int] = set()
-        self._is_released = self._has_left_processes = self._are_ranks_known = False
+        self._is_released = self._has_left_processes = False
+        self._known_until = -math.inf
         self._named: set[int] = set()
         """The workers, scripts and wrappers that the guard knows."""
         self._family = ProcessFamily(self._token, os.getpid())
@@ -134,9 +135,9 @@ class WorkerProcesses:
 
     def _name_scripts(self) -> None:
         self._hooks.receive()
-        if descendants.are_ranks_known(self._hooks.list_programs(), self._all_pids) != self._are_ranks_known:
-            self._are_ranks_known = not self._are_ranks_known
-            self._guard.tell("ranks", "known" if self._are_ranks_known else "unknown")
+        if (until := descendants.ranks_known_until(self._hooks.list_programs(), self._all_pids)) != self._known_until:
+            self._known_until = until
+            self._guard.tell("ranks", until)
         workers, scripts = set(self._pids.values()), self._hooks.list_scripts() | self._hooks.list_wrappers()
         if workers | scripts != self._named and not self._is_released:
             self._named = workers | scripts
@@ -267,6 +268,7 @@ class WorkerProcesses:
             is_attached = process.session in self._sessions and process.pid not in self._pids.values()
             return _describe(process)._replace(
                 is_cleaner=guard.is_cleaner(process.pid),
+                started_at=process.started_at,
                 is_attached=is_attached,
                 has_loaded_torch=is_attached and not process.is_fork and guard.has_loaded_torch(process.pid),
                 uses_store=any(it.remote_port == self._store_port for it in connections.get(process.pid, ())),
@@ -279,7 +281,7 @@ class WorkerProcesses:
         if self._family.sessions:  # No hook tells which processes in the groups of a dead agent's workers are scripts.
             scripts |= self._history.earlier
         living = list(map(describe, members))
-        self._history = descendants.find_trainers(self._history, living, scripts, are_ranks_known=self._are_ranks_known)
+        self._history = descendants.find_trainers(self._history, living, scripts, known_until=self._known_until)
         return connections
 
     def signal_leftover(self, pid: int, number: int) -> None:

@@ -6,13 +6,15 @@ script's handler, and would then save a stale model. A job that a worker submits
 
 PyTorch's agent leaves every descendant that outlives its worker. Ours ends those that may train beside the next round,
 which ``find_trainers`` names. Any other one may be an upload, and stays. From outside, an upload that uses torch looks
-like a trainer that has no process group yet. So that is assumed only while ``are_ranks_known`` is false.
+like a trainer that has no process group yet. So that is assumed only of a program that has started after
+``ranks_known_until``.
 
 The ``/proc`` of gVisor does not tell a fork from another program, so no fork is spared there.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
@@ -35,6 +37,7 @@ class Process(NamedTuple):
     descends_from_fork_server: bool = False
     """Whether it runs the program of the fork server of ``multiprocessing``. This is looked up only for loaders."""
     name: bytes = b""
+    started_at: float = 0.0
     is_attached: bool = False
     """Whether it is still in a worker's session. This and the following are looked up only for leftovers."""
     has_loaded_torch: bool = False
@@ -52,6 +55,8 @@ class Program(NamedTuple):
     status: WorkerStatus
     is_detached: bool
     """Whether it has left its worker's session."""
+    had_group_at: float = -math.inf
+    """The latest time at which it is known not to have destroyed its process groups yet."""
 
 
 class Delivery(NamedTuple):
@@ -138,13 +143,14 @@ def note_leftovers(history: SignalHistory, living: Sequence[Process]) -> SignalH
     return history._replace(signalled=frozenset(signalled), known=history.known | {process.pid for process in living})
 
 
-def are_ranks_known(oldest_first: Sequence[Program], local_ranks: Collection[int]) -> bool:
-    """Return whether the latest program of each worker has a process group, or has ended with one.
+def ranks_known_until(oldest_first: Sequence[Program], local_ranks: Collection[int]) -> float:
+    """Return until when the latest program of each worker has had a process group, and so has been that worker's rank.
 
-    That program is then the worker's rank. A group that was left proves nothing, because a trainer may follow it.
+    There is no end if it still has the group, or has ended with it. A group that was left proves nothing about later
+    programs, because a trainer may follow it.
     """
-    latest = {each.local_rank: each.status for each in oldest_first}
-    return bool(local_ranks) and all(latest.get(each, WorkerStatus()).collectives for each in local_ranks)
+    latest = {each.local_rank: math.inf if each.status.collectives else each.had_group_at for each in oldest_first}
+    return min((latest.get(each, -math.inf) for each in local_ranks), default=-math.inf)
 
 
 def choose_scripts(programs: Sequence[Program]) -> set[int]:
@@ -158,14 +164,14 @@ def choose_scripts(programs: Sequence[Program]) -> set[int]:
 
 
 def find_trainers(
-    history: SignalHistory, living: Sequence[Process], scripts: Collection[int], *, are_ranks_known: bool = False
+    history: SignalHistory, living: Sequence[Process], scripts: Collection[int], *, known_until: float = -math.inf
 ) -> SignalHistory:
     """Note in the history which descendants may train.
 
     * A script, a rank, a program that is connected to the workers' store, and the wrappers above these. A rank need
       not be connected, because the store may have ended.
-    * In a worker's session: a copy of the worker, which has a stale model and holds its device and its ports. Unless
-      the ranks are known, also a program that has loaded torch, with its wrappers.
+    * In a worker's session: a copy of the worker, which has a stale model and holds its device and its ports. Also a
+      program that has loaded torch, with its wrappers, if it has started after the ranks were last known.
     * What the worker's signal handler has started in that session counts only if it is connected.
     * The children that all these have in their own groups, such as a trainer that a wrapper has started again.
     """
@@ -175,7 +181,7 @@ def find_trainers(
     attached = [it for it in attached if it.group not in history.groups or {it.pid, it.parent} & earlier]
     wrapped = [it.pid for it in members.values() if it.pid in scripts or (it.uses_store and not it.is_fork)]
     wrapped += [it.pid for it in members.values() if it.is_rank and (it in attached or not it.is_attached)]
-    wrapped += [it.pid for it in attached if it.has_loaded_torch and not (it.is_fork or are_ranks_known)]
+    wrapped += [it.pid for it in attached if it.has_loaded_torch and not it.is_fork and it.started_at > known_until]
     for pid in wrapped:
         wrapped += {members[pid].parent} & members.keys()
     wrappers = history.wrappers.union(wrapped).intersection(members)

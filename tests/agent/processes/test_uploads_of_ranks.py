@@ -22,6 +22,12 @@ PRELUDE = f"""
             command = [sys.executable, "-S", "-c", code + "; import time; print(flush=True); time.sleep(100)"]
             (child := subprocess.Popen(command, stdout=subprocess.PIPE, **options)).stdout.readline()
             return child.pid
+        def let_agent_look():
+            from rallypoint_hook import hooks
+            for _ in range(3):  # The agent has told its guard of an answer by the time that it asks again.
+                last = hooks[0]._collectives._counts
+                while hooks[0]._collectives._counts is last:
+                    time.sleep(0.05)
         if ROUND > 1:
             say("restarted"), wait_for("finish"), sys.exit()
         WITH_TORCH, WITH_GROUP = {LOAD_TORCH!r}, {NAME_THREAD!r}
@@ -80,16 +86,11 @@ def test_a_restart_ends_a_trainer_that_is_still_starting_after_an_earlier_progra
     job.ends(A=0)
 
 
-@pytest.mark.parametrize(
-    "trainer",
-    ["(dist.destroy_process_group(), start(WITH_TORCH))[1]", "start(WITH_GROUP, start_new_session=True)"],
-    ids=["a second stage that is still starting", "a detached one with a group"],
-)
 @isolated(120)
-def test_a_restart_ends_the_trainer_that_a_rank_has_started(trainer):
+def test_a_restart_ends_the_trainer_that_a_rank_has_started():
     script = f"""{PRELUDE}
         dist.init_process_group("gloo")
-        say("started", trainer={trainer}), sys.exit(1)
+        say("started", trainer=start(WITH_GROUP, start_new_session=True)), sys.exit(1)
     """
     job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A")
     job.hears("restarted")
@@ -97,15 +98,27 @@ def test_a_restart_ends_the_trainer_that_a_rank_has_started(trainer):
 
 
 @isolated(120)
-def test_the_guard_leaves_a_detached_one():
+def test_a_rank_that_has_left_its_group_keeps_an_earlier_upload_and_no_later_trainer():
     script = f"""{PRELUDE}
         dist.init_process_group("gloo")
-        from rallypoint_hook import hooks
-        for _ in range(3):  # The agent has told its guard of an answer by the time that it asks again.
-            last = hooks[0]._collectives._counts
-            while hooks[0]._collectives._counts is last:
-                time.sleep(0.05)
-        say("started", upload=start(WITH_TORCH, start_new_session=True)), time.sleep(100)
+        upload = start(WITH_TORCH)
+        let_agent_look(), dist.destroy_process_group()
+        say("started", upload=upload, trainer=start(WITH_TORCH)), sys.exit(1)
+    """
+    job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A")
+    job.hears("restarted")
+    (worker,) = job.said("started")
+    assert (is_alive(worker["upload"]), is_alive(worker["trainer"])) == (True, False)
+
+
+@pytest.mark.parametrize("then", ["None", "dist.destroy_process_group(), let_agent_look()"], ids=["in", "left"])
+@isolated(120)
+def test_the_guard_leaves_a_detached_one(then):
+    script = f"""{PRELUDE}
+        dist.init_process_group("gloo")
+        upload = start(WITH_TORCH, start_new_session=True)
+        let_agent_look(), {then}
+        say("started", upload=upload), time.sleep(100)
     """
     job = ScriptJob(C10D, "1:2").runs(script, "A", conf="last_call_timeout=1")
     (worker,) = job.hears("started")
