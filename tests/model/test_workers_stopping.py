@@ -390,6 +390,8 @@ WORKER, AGENT, SCRIPT = 1, 99, 50
         (None, [Process(2, AGENT, 2), Process(3, 2, 2, is_attached=True, has_loaded_torch=True)], {2, 3}),
         ([], [Process(2, AGENT, WORKER, has_loaded_torch=True)], set()),
         (None, [Process(2, AGENT, 2, True, name=b"python", is_attached=True)], {2}),
+        (None, [Process(2, AGENT, WORKER), Process(3, 2, WORKER, True), Process(4, 3, WORKER, True)], set()),
+        (None, [Process(SCRIPT, AGENT, WORKER), Process(3, SCRIPT, 3, True, is_attached=True)], {SCRIPT, 3}),
     ],
     ids=[
         "detached",
@@ -403,6 +405,8 @@ WORKER, AGENT, SCRIPT = 1, 99, 50
         "torch",
         "late",
         "own group",
+        "forks of an upload",
+        "fork of a script",
     ],
 )
 def test_only_a_descendant_that_may_train_has_to_end(signalled, living, trainers):
@@ -430,6 +434,23 @@ def test_beside_known_ranks_a_descendant_does_not_end_just_because_it_uses_torch
     living = [Process(2, AGENT, WORKER, is_attached=True)._replace(**facts)]
     history = descendants.note_stop(SignalHistory(), {WORKER}, living)
     assert bool(descendants.find_trainers(history, living, (), known_until=10).trainers) == must_end
+
+
+def test_what_the_handler_of_a_wrapped_script_has_started_stays_when_the_script_has_ended():
+    script = Process(SCRIPT, AGENT, WORKER, is_attached=True, has_loaded_torch=True)
+    upload = script._replace(pid=2, parent=SCRIPT)
+    history, _ = descendants.signal_group(SignalHistory(), WORKER, SIGTERM, [Process(WORKER, 0, WORKER), script], bool)
+    exiting = script._replace(has_loaded_torch=False)
+    for living in [script, upload], [exiting, upload], [upload._replace(parent=AGENT)]:
+        history = descendants.find_trainers(history, living, {SCRIPT})
+    assert not history.trainers
+
+
+def test_a_later_program_of_a_wrapper_does_not_change_until_when_the_ranks_were_known():
+    rank = descendants.Program(1, 0, WorkerStatus(collectives={"0": 1}), False, had_group_at=5)
+    assert descendants.ranks_known_until([rank], [0]) > 1e9
+    assert descendants.ranks_known_until([rank, descendants.Program(2, 0, WorkerStatus(), False)], [0]) == 5
+    assert descendants.ranks_known_until([rank], [0, 1]) < 0
 
 
 def test_a_victims_upload_gets_the_signal_of_its_group_and_is_never_killed():

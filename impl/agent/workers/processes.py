@@ -230,9 +230,13 @@ class WorkerProcesses:
         def is_spared(fork: descendants.Process) -> bool:
             return spares_forks and fork.pid != script and procfs.catches(fork.pid, number)
 
+        told = {*self._history.signalled, script}
         self._history, deliveries = descendants.signal_group(self._history, worker, number, everyone, is_spared)
+        children = [guard.read_process(pid) for pid in sorted(self._history.signalled - told)]
         for delivery in deliveries:
             _deliver(delivery)
+        for child in children:
+            tell_of_signal(child, number)
         self._tell_of_owed_signal(local_rank)
 
     def note_stop(self, first_failed: int | None) -> None:
@@ -274,7 +278,7 @@ class WorkerProcesses:
                 uses_store=any(it.remote_port == self._store_port for it in connections.get(process.pid, ())),
                 is_rank=process.pid not in self._pids.values()
                 and guard.has_process_group(process.pid)
-                and guard.read_variable(process.pid, "MASTER_PORT") == str(self._store_port),
+                and (is_attached or guard.read_variable(process.pid, "MASTER_PORT") == str(self._store_port)),
             )
 
         scripts = self._hooks.list_scripts() | self._hooks.list_wrappers()

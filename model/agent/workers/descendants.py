@@ -44,7 +44,10 @@ class Process(NamedTuple):
     uses_store: bool = False
     """Whether it is connected to the store of the round's workers."""
     is_rank: bool = False
-    """Whether it has the round's ``MASTER_PORT`` and a process group. A fork does not inherit that group's threads."""
+    """Whether it has a process group, and is attached or has the round's ``MASTER_PORT``.
+
+    A fork does not inherit that group's threads.
+    """
 
 
 class Program(NamedTuple):
@@ -78,6 +81,8 @@ class SignalHistory(NamedTuple):
     """The process groups whose worker has had a signal."""
     earlier: frozenset[int] = frozenset()
     """What was in a group when that got its signal, or when PyTorch's agent would have sent one."""
+    with_torch: frozenset[int] = frozenset()
+    """Those of them that were seen with torch. Unlike a wrapper, they start a program on a signal in order to save."""
     wrappers: frozenset[int] = frozenset()
     """The trainers so far, and what was seen above them."""
     trainers: frozenset[int] = frozenset()
@@ -144,13 +149,19 @@ def note_leftovers(history: SignalHistory, living: Sequence[Process]) -> SignalH
 
 
 def ranks_known_until(oldest_first: Sequence[Program], local_ranks: Collection[int]) -> float:
-    """Return until when the latest program of each worker has had a process group, and so has been that worker's rank.
+    """Return until when each worker has had a program with a process group, which was that worker's rank.
 
-    There is no end if it still has the group, or has ended with it. A group that was left proves nothing about later
-    programs, because a trainer may follow it.
+    There is no end if its latest program has the group, or has ended with it. A group that was left proves nothing
+    about later programs, because a trainer may follow it.
     """
-    latest = {each.local_rank: math.inf if each.status.collectives else each.had_group_at for each in oldest_first}
-    return min((latest.get(each, -math.inf) for each in local_ranks), default=-math.inf)
+
+    def known_until(programs: Sequence[Program]) -> float:
+        if programs and programs[-1].status.collectives:
+            return math.inf
+        return max((each.had_group_at for each in programs), default=-math.inf)
+
+    by_worker = ([each for each in oldest_first if each.local_rank == local_rank] for local_rank in local_ranks)
+    return min(map(known_until, by_worker), default=-math.inf)
 
 
 def choose_scripts(programs: Sequence[Program]) -> set[int]:
@@ -178,18 +189,29 @@ def find_trainers(
     members = {process.pid: process for process in living if not process.is_cleaner}
     earlier = history.earlier.intersection(members)
     attached = [it for it in members.values() if it.is_attached]
-    attached = [it for it in attached if it.group not in history.groups or {it.pid, it.parent} & earlier]
+    with_torch = earlier & history.with_torch.union(it.pid for it in attached if it.has_loaded_torch)
+    starters = earlier - with_torch
+    attached = [it for it in attached if it.group not in history.groups or it.pid in earlier or it.parent in starters]
     wrapped = [it.pid for it in members.values() if it.pid in scripts or (it.uses_store and not it.is_fork)]
     wrapped += [it.pid for it in members.values() if it.is_rank and (it in attached or not it.is_attached)]
     wrapped += [it.pid for it in attached if it.has_loaded_torch and not it.is_fork and it.started_at > known_until]
     for pid in wrapped:
         wrapped += {members[pid].parent} & members.keys()
     wrappers = history.wrappers.union(wrapped).intersection(members)
-    found = [*wrappers, *(it.pid for it in attached if it.is_fork and it.name not in SHELLS)]
+    found = [*wrappers, *(it.pid for it in attached if _is_copy_of_trainer(it, members, wrappers))]
     for pid in found:
         children = {it.pid for it in members.values() if it.parent == pid and it.group == members[pid].group}
         found += children.difference(found)
-    return history._replace(earlier=earlier, wrappers=wrappers, trainers=frozenset(found))
+    return history._replace(earlier=earlier, with_torch=with_torch, wrappers=wrappers, trainers=frozenset(found))
+
+
+def _is_copy_of_trainer(process: Process, members: Mapping[int, Process], trainers: Collection[int]) -> bool:
+    """An upload can have forks, too. One whose program has ended counts as a worker's, unless it is a shell."""
+    original = process
+    while original.is_fork and original.parent in members:
+        original = members[original.parent]
+    is_of_upload = original.is_attached and not original.is_fork and original.pid not in trainers
+    return process.is_fork and process.name not in SHELLS and not is_of_upload
 
 
 def describe_leftover(history: SignalHistory, process: Process, usage: Usage, *, catches_sigterm: bool) -> Leftover:

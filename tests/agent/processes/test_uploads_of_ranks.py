@@ -86,11 +86,12 @@ def test_a_restart_ends_a_trainer_that_is_still_starting_after_an_earlier_progra
     job.ends(A=0)
 
 
+@pytest.mark.parametrize("options", ["start_new_session=True", "env=os.environ | dict(MASTER_PORT='1')"])
 @isolated(120)
-def test_a_restart_ends_the_trainer_that_a_rank_has_started():
+def test_a_restart_ends_the_trainer_that_a_rank_has_started(options):
     script = f"""{PRELUDE}
         dist.init_process_group("gloo")
-        say("started", trainer=start(WITH_GROUP, start_new_session=True)), sys.exit(1)
+        say("started", trainer=start(WITH_GROUP, {options})), sys.exit(1)
     """
     job = ScriptJob(C10D, "1", "--max-restarts=1").runs(script, "A")
     job.hears("restarted")
