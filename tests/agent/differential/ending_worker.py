@@ -16,12 +16,12 @@ UPLOAD = 'flock --shared servers.lock true && printf weights > "$0.uploaded"'
 
 
 WITH_TORCH = """if True:
-    import mmap, subprocess, sys
+    import mmap, os, subprocess, sys
     (file := open("libtorch.so", "a+b")).truncate(1)
     library = mmap.mmap(file.fileno(), 1)
-    subprocess.call(sys.argv[1:])
+    os.wait() if os.fork() else subprocess.call(sys.argv[1:])
 """
-"""From outside, this looks like an import of torch, and it takes no time."""
+"""From outside, this looks like an import of torch, and it takes no time. A fork does the work, as in a pool."""
 
 
 def start_upload(name, kind, is_detached):
