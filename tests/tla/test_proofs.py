@@ -236,7 +236,8 @@ def run_prove(folder: Path, *arguments: str) -> tuple[int, dict]:
 
 
 @pytest.mark.ci
-def test_the_command_prints_the_action_the_conjunct_and_a_counterexample(tmp_path: Path, capsys) -> None:
+def test_the_command_prints_the_action_the_conjunct_and_a_counterexample(tmp_path: Path, capsys, monkeypatch) -> None:
+    monkeypatch.setattr(proof, "QUICK_ATTEMPTS", 1)  # Each attempt to prove what is false runs to its limit.
     folder = edited(tmp_path, "Meeting", "rank |-> k - 1", "rank |-> k")
     code, found = run_prove(tmp_path, "meeting", "--spec-dir", str(folder))
     assert (code, found["verdict"]) == (1, VIOLATED)

@@ -14,6 +14,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import TypeAlias
 
+from rallypoint.model.explorer import collector_off
 from rallypoint.model.verdicts import HOLDS, NOT_CHECKED, VIOLATED
 from rallypoint.spec.protocols import MODELLED
 from rallypoint.tla import SPEC_DIR, find_file
@@ -91,6 +92,16 @@ def prove(module: Module, only: str | None = None, second_solver: Solver | None 
     A ``second_solver`` gets each question with which z3 has proved an obligation. If the module may have no
     initial state, the first obligation says so.
     """
+    obligations = _decide_each(module, only, second_solver)
+    while True:
+        with collector_off():  # Scanning the terms again and again would take a third of the translation's time.
+            obligation = next(obligations, None)
+        if obligation is None:
+            return
+        yield obligation
+
+
+def _decide_each(module: Module, only: str | None, second_solver: Solver | None) -> Iterator[Obligation]:
     if only in (None, INIT) and (unsatisfied := find_unsatisfied(module)):
         formula, verdict = unsatisfied
         yield Obligation(formula, SATISFIABLE, verdict)

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import redirect_stdout
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any
 
 from rallypoint.tla.tools.prover.terms import Sort, Symbol, Term
@@ -23,6 +23,7 @@ except Exception as error:
 
 VERSION: str = z3.get_version_string()
 MAX_DROPPED_PREFERENCES = 30
+REMEMBERED_QUESTIONS = 512
 KEPT_BYTES = 32 << 20
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # These are parameters of glibc's mallopt.
 
@@ -40,15 +41,14 @@ class Attempt:
     """``effort`` is z3's resource limit. It counts steps, so the answer does not depend on the machine's speed."""
 
     effort: int
-    options: Mapping[str, int | bool] = field(default_factory=dict)
+    options: Mapping[str, int | bool] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True)
 class Answer:
-    """``satisfiable`` is None if z3 gave up. ``values`` has those of the wanted terms that a literal can express."""
+    """``satisfiable`` is None if z3 gave up."""
 
     satisfiable: bool | None
-    values: Mapping[Term, bool | int | str] = field(default_factory=dict)
 
 
 def ask(formulas: Iterable[Term], attempts: Sequence[Attempt]) -> Answer:
@@ -56,7 +56,13 @@ def ask(formulas: Iterable[Term], attempts: Sequence[Attempt]) -> Answer:
 
     As in TLA+, it is open whether a number equals a string, a Boolean or a tuple.
     """
-    return _solve(_write(_Script(), formulas), attempts)
+    return Answer(_is_satisfiable(to_smt_lib(formulas), tuple(attempts)))
+
+
+@lru_cache(maxsize=REMEMBERED_QUESTIONS)
+def _is_satisfiable(text: str, attempts: tuple[Attempt, ...]) -> bool | None:
+    """Answer a question. Similar actions often lead to the same text, which z3 then gets only once."""
+    return _solve(text, attempts)[0]
 
 
 def find_example(
@@ -68,23 +74,21 @@ def find_example(
     important first. They only choose among the solutions.
     """
     script = _write(_Script(types_differ=True), formulas, wanted, preferred)
-    answer = _solve(script, attempts, wanted, len(preferred))
-    return answer.values if answer.satisfiable else None
+    is_satisfiable, solver = _solve("\n".join(script.lines), attempts)
+    return dict(_read_model(_choose_model(solver, len(preferred)), wanted, script.texts)) if is_satisfiable else None
 
 
-def _solve(script: _Script, attempts: Sequence[Attempt], wanted: Sequence[Term] = (), preferences: int = 0) -> Answer:
-    text = "\n".join(script.lines)
+def _solve(text: str, attempts: Sequence[Attempt]) -> tuple[bool | None, Any]:
+    """Return whether the text is satisfiable and the solver that has decided it, or None twice if z3 gives up."""
     _keep_freed_memory()
     for seed, attempt in enumerate(attempts):
         solver = z3.SimpleSolver(ctx=z3.Context())
         solver.set(rlimit=attempt.effort, random_seed=seed, auto_config=False, ctrl_c=False, **attempt.options)
         solver.from_string(text)
         result = solver.check()
-        if result == z3.unsat:
-            return Answer(False)
-        if result == z3.sat:
-            return Answer(True, dict(_read_model(_choose_model(solver, preferences), wanted, script.texts)))
-    return Answer(None)
+        if result != z3.unknown:
+            return result == z3.sat, solver
+    return None, None
 
 
 def to_smt_lib(formulas: Iterable[Term]) -> str:
