@@ -18,7 +18,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import cache, partial
 from itertools import pairwise
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
@@ -125,23 +124,12 @@ class Exploration:
     """The number of transitions of each action."""
 
 
-class _World(NamedTuple):
-    """The part of a state that is not a node, as the numbers of its values."""
+_World: TypeAlias = tuple[int, int, int]
+"""The part of a state that is not a node: the numbers of its store, its budget and its history."""
 
-    store: int
-    budget: int
-    history: int
-
-
-class _Effect(NamedTuple):
-    """What one step does, whether or not the budget allows it."""
-
-    action: str
-    cost: str | None
-    store: int
-    """The number of the store after the step."""
-    worker: int = 0
-    """The node's field after the step. It is 0 for a step of the environment."""
+_Effect: TypeAlias = tuple[str, "str | None", int, int]
+"""What one step does, whether or not the budget allows it: its action, its cost, and the number of the store and the
+node's field after it. That field is 0 for a step of the environment."""
 
 
 @dataclass(slots=True)
@@ -160,15 +148,10 @@ class _Part(NamedTuple):
 
     mask: int
     """The bits of a state on which its steps depend."""
-    compute: Callable[[Code], _Moves]
+    shift: int
+    """The bit at which the node's field starts, or 0 for the environment."""
     known: dict[int, _Moves]
     """The steps that have been computed, by the value of those bits."""
-
-    def moves(self, code: Code) -> _Moves:
-        found = self.known.get(code & self.mask)
-        if found is None:
-            found = self.known[code & self.mask] = self.compute(code)
-        return found
 
 
 class Explorer:
@@ -187,15 +170,17 @@ class Explorer:
         self._worlds: Interner[_World] = Interner()
         self._workers: Interner[Any] = Interner(WORKER)
         self._held: Interner[tuple[str, ...]] = Interner(HELD)
-        self._field = cache(self._field_of)
-        self._world_after = cache(self._next_world)
-        self._worker_effects = cache(self._effects_of_worker)
-        self._event_effects = cache(self._effects_of_events)
+        # Cached methods would refer back to the explorer, so that only the garbage collector could free it.
+        self._fields: dict[Any, int] = {}
+        self._paid: dict[tuple[int, str], int] = {}
+        self._remembered: dict[tuple[int, int, int], int] = {}
+        self._worker_effects: dict[tuple[int, int], list[_Effect]] = {}
+        self._event_effects: dict[tuple[int, frozenset[str]], list[_Effect]] = {}
         self._shifts = tuple(WIDTH * (slot + 1) for slot in range(config.workers))
         held = sum(HELD << (shift + HELD_AT) for shift in self._shifts)
         self._parts = (
-            *(_Part(FIELD | (FIELD << shift), partial(self._moves, shift), {}) for shift in self._shifts),
-            _Part(FIELD | held, self._events, {}),
+            *(_Part(FIELD | (FIELD << shift), shift, {}) for shift in self._shifts),
+            _Part(FIELD | held, 0, {}),
         )
         self.start = self.encode(self._system.initial(config))
 
@@ -203,7 +188,7 @@ class Explorer:
 
     def encode(self, state: Any) -> Code:
         """Return the integer that stands for a state."""
-        world = _World(
+        world = (
             self._stores.number(state.store),
             self._budgets.number(state.left),
             self._histories.number(state.history),
@@ -213,74 +198,95 @@ class Explorer:
 
     def decode(self, code: Code) -> Any:
         """Return the state that an integer stands for."""
-        world = self._worlds.values[code & FIELD]
+        store, budget, history = self._worlds.values[code & FIELD]
         return self._system.State(
-            self._stores.values[world.store],
+            self._stores.values[store],
             tuple([self._workers.values[(code >> shift) & WORKER] for shift in self._shifts]),
-            self._budgets.values[world.budget],
-            self._histories.values[world.history],
+            self._budgets.values[budget],
+            self._histories.values[history],
         )
 
-    def _field_of(self, worker: Any) -> int:
-        held = self._held.number(self._system.leased(self.config, worker))
-        return (held << HELD_AT) | self._workers.number(worker)
+    def _field(self, worker: Any) -> int:
+        found = self._fields.get(worker)
+        if found is None:
+            held = self._held.number(self._system.leased(self.config, worker))
+            found = self._fields[worker] = (held << HELD_AT) | self._workers.number(worker)
+        return found
 
     # --- steps ----------------------------------------------------------------------------------------------------
 
-    def _moves(self, shift: int, code: Code) -> _Moves:
-        """Compute the steps of the node whose field starts at bit ``shift``."""
+    def _moves(self, part: _Part, code: Code) -> _Moves:
+        """Return the steps of a node or the environment, as the numbers to add for those that the budget allows."""
+        mask, shift, known = part
+        moves = known.get(code & mask)
+        if moves is not None:
+            return moves
         world = code & FIELD
-        worker = (code >> shift) & FIELD
-        effects = self._worker_effects(self._worlds.values[world].store, worker & WORKER)
-        return self._payable(world, effects, worker, shift)
-
-    def _events(self, code: Code) -> _Moves:
-        """Compute the steps of the environment."""
-        world = code & FIELD
-        held = (self._held.values[(code >> (shift + HELD_AT)) & HELD] for shift in self._shifts)
-        effects = self._event_effects(self._worlds.values[world].store, frozenset().union(*held))
-        return self._payable(world, effects)
-
-    def _payable(self, world: int, effects: Sequence[_Effect], worker: int = 0, shift: int = 0) -> _Moves:
-        """Turn the effects that the budget allows into numbers to add. ``worker`` is the field at ``shift``."""
+        before, _, _ = self._worlds.values[world]
+        worker = (code >> shift) & FIELD if shift else 0
+        effects = self._effects_of_worker(before, worker & WORKER) if shift else self._effects_of_events(before, code)
         actions = []
         deltas = []
         for action, cost, store, worker_after in effects:
-            world_after = self._world_after(world, store, cost)
+            world_after = world if store == before and cost is None else self._next_world(world, store, cost)
             if world_after >= 0:
                 actions.append(action)
                 deltas.append((world_after - world) + ((worker_after - worker) << shift))
-        return _Moves(tuple(actions), tuple(deltas))
+        moves = known[code & mask] = _Moves(tuple(actions), tuple(deltas))
+        return moves
 
-    def _effects_of_worker(self, store: int, worker: int) -> tuple[_Effect, ...]:
-        before = self._stores.values[store]
-        effects = []
-        for move in self._system.moves(self.config, before, self._workers.values[worker]):
-            after = store if move.store is before else self._stores.number(move.store)  # Hashing a store is slow.
-            effects.append(_Effect(move.action, move.cost, after, self._field(move.worker)))
-        return tuple(effects)
+    def _effects_of_worker(self, store: int, worker: int) -> list[_Effect]:
+        effects = self._worker_effects.get((store, worker))
+        if effects is None:
+            before, effects = self._stores.values[store], []
+            for move in self._system.moves(self.config, before, self._workers.values[worker]):
+                after = store if move.store is before else self._stores.number(move.store)  # Hashing a store is slow.
+                effects.append((move.action, move.cost, after, self._field(move.worker)))
+            self._worker_effects[store, worker] = effects
+        return effects
 
-    def _effects_of_events(self, store: int, held: frozenset[str]) -> tuple[_Effect, ...]:
-        events = self._system.environment(self.config.rules, self._stores.values[store], held)
-        return tuple(_Effect(event.action, event.cost, self._stores.number(event.store)) for event in events)
+    def _effects_of_events(self, store: int, code: Code) -> list[_Effect]:
+        held = frozenset().union(*[self._held.values[(code >> (shift + HELD_AT)) & HELD] for shift in self._shifts])
+        effects = self._event_effects.get((store, held))
+        if effects is None:
+            events = self._system.environment(self.config.rules, self._stores.values[store], held)
+            effects = [(event.action, event.cost, self._stores.number(event.store), 0) for event in events]
+            self._event_effects[store, held] = effects
+        return effects
 
     def _next_world(self, world: int, store: int, cost: str | None) -> int:
         """Return the number of the world after a step, or -1 if the budget does not allow the step."""
         before, budget, history = self._worlds.values[world]
-        left = pay(self._budgets.values[budget], cost)
-        if left is None:
-            return -1
+        if cost is not None:
+            budget = self._pay(budget, cost)
+            if budget < 0:
+                return -1
         if store != before:
-            past = self._histories.values[history]
-            old = self._stores.values[before]
-            new = self._stores.values[store]
-            history = self._histories.number(self._system.remember(self.config.rules, past, old, new))
-        return self._worlds.number(_World(store, self._budgets.number(left), history))
+            history = self._remember(history, before, store)
+        return self._worlds.number((store, budget, history))
+
+    def _pay(self, budget: int, cost: str) -> int:
+        """Return the number of the budget after a step with this cost, or -1 if it is used up."""
+        after = self._paid.get((budget, cost))
+        if after is None:
+            left = pay(self._budgets.values[budget], cost)
+            after = self._paid[budget, cost] = -1 if left is None else self._budgets.number(left)
+        return after
+
+    def _remember(self, history: int, old: int, new: int) -> int:
+        """Return the number of the history after a step between these stores."""
+        after = self._remembered.get((history, old, new))
+        if after is None:
+            past, stores = self._histories.values[history], self._stores.values
+            present = self._system.remember(self.config.rules, past, stores[old], stores[new])
+            after = history if present is past else self._histories.number(present)
+            self._remembered[history, old, new] = after
+        return after
 
     def successors(self, code: Code) -> Iterator[tuple[str, Code]]:
         """Yield the action and the next state of every transition, in the order of ``relation.steps``."""
         for part in self._parts:
-            moves = part.moves(code)
+            moves = self._moves(part, code)
             for action, delta in zip(moves.actions, moves.deltas, strict=True):
                 yield action, code + delta
 
@@ -289,9 +295,11 @@ class Explorer:
 
         An actor is a node's slot, or the number of nodes for the environment.
         """
-        moves, worlds = self._parts[actor].moves(code), self._worlds.values
+        moves, worlds = self._moves(self._parts[actor], code), self._worlds.values
+        _, budget, _ = worlds[code & FIELD]
         for action, delta in zip(moves.actions, moves.deltas, strict=True):
-            yield action, code + delta, worlds[(code + delta) & FIELD].budget != worlds[code & FIELD].budget
+            _, budget_after, _ = worlds[(code + delta) & FIELD]
+            yield action, code + delta, budget_after != budget
 
     def action_between(self, code: Code, target: Code) -> str:
         """Return the action of a step between these states. If a node changes, only that node's steps are computed."""
@@ -393,10 +401,8 @@ class Explorer:
             next_level: list[Code] = []
             for code in level:
                 yield depth, code
-                for mask, compute, known in self._parts:  # This is the inner loop, so _Part.moves is inlined.
-                    moves = known.get(code & mask)
-                    if moves is None:
-                        moves = known[code & mask] = compute(code)
+                for part in self._parts:  # This is the inner loop, so it looks into the cache itself.
+                    moves = part.known.get(code & part.mask) or self._moves(part, code)
                     moves.taken += 1
                     for delta in moves.deltas:
                         target = code + delta

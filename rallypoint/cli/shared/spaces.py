@@ -13,7 +13,7 @@ import click
 from rallypoint.cli.protocols.registry import model_text
 from rallypoint.cli.shared.steps import heading_of, run_rows
 from rallypoint.model.errors import UnusableError
-from rallypoint.model.explorer import Check, Explorer
+from rallypoint.model.explorer import Check, Explorer, collector_off
 from rallypoint.model.relation import paid
 from rallypoint.model.walks import wander
 from rallypoint.spec import liveness
@@ -158,6 +158,7 @@ def left_to_tlc(config: Config) -> str:
     return ""
 
 
+@collector_off()  # Otherwise it would scan all states once more, just before they are freed.
 def explore(
     config: Config,
     *,
