@@ -20,8 +20,10 @@ HOLDING = [name for name in SHORT if CONFIGS[name].expected.verdict == "holds"]
 pytestmark = pytest.mark.ci
 
 
-@pytest.mark.parametrize("name", slow_except(CONFIGS, *SHORT))
-def test_the_model_has_the_verdicts_of_the_manifest(name):
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in CONFIGS if name not in SHORT])
+def test_the_model_has_the_verdicts_of_the_long_configurations(name):
+    """CI runs ``rallypoint explore``, which searches the others."""
     assert spaces.explore(CONFIGS[name]).surprises() == []
 
 

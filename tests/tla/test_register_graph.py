@@ -9,11 +9,12 @@ import pytest
 from samples import slow_except
 from tlc_graphs import state_graph
 
+from rallypoint.cli.shared import spaces
 from rallypoint.model.explorer import Explorer
 from rallypoint.model.register.operation import HARDENED, UPSTREAM, Rules
 from rallypoint.model.register.system import Budget
 from rallypoint.model.register.system import Config as ModelConfig
-from rallypoint.spec.register import INVARIANTS, NEVER
+from rallypoint.spec.register import INVARIANTS
 from rallypoint.tla.tools import twin_register as register_twin
 from rallypoint.tla.tools.graph import Graph, compare
 from rallypoint.tla.tools.manifest import Config, load_manifest, select
@@ -90,7 +91,7 @@ def test_tlc_has_the_verdicts_of_the_manifest(configs: list[Config]) -> None:
 def test_a_wrong_read_violates_the_refinement_and_no_invariant(name: str) -> None:
     [config] = select(load_manifest(), [name])
     config = replace(config, invariants=tuple(INVARIANTS))
-    [(_, result)] = run_all([config.job()], parallel=1)
+    [(_, result)] = run_all([replace(config.job(), coverage=False)], parallel=1)
     assert config.surprises(result) == []
 
 
@@ -98,14 +99,9 @@ def test_each_configuration_of_our_rules_that_holds_checks_the_refinement() -> N
     assert {config.refines for config in HOLDING if config.constants["Rules"]} == {"ImplementsAtomicRegister"}
 
 
-@pytest.mark.parametrize("config", CONFIGS.values(), ids=lambda config: config.name)
-def test_the_model_has_the_verdicts_of_the_manifest(config: Config) -> None:
-    checks = {name: {**INVARIANTS, **NEVER}[name] for name in config.invariants}
-    found = Explorer(register_twin.model_config(config)).explore(checks)
-    want = config.expected
-    assert {name: len(it.run) for name, it in found.violations.items()} == (
-        {want.property: want.steps} if want.verdict == "violated" else {}
-    )
+def test_the_invariants_hold_with_all_faults() -> None:
+    """CI also runs ``rallypoint explore``, which searches the configurations that are not long."""
+    assert spaces.explore(CONFIGS["register-all-faults"]).surprises() == []
 
 
 @pytest.mark.parametrize("switch", [field.name for field in fields(Rules)])
@@ -132,7 +128,7 @@ def test_the_defects_of_upstream_have_shortest_runs() -> None:
 
 def test_every_action_happens() -> None:
     config = ModelConfig(HARDENED, 2, Budget(sets=2, gets=1, lost_replies=1, delays=1, vanishings=1, give_ups=1))
-    assert set(Explorer(config).explore().actions) == {
+    assert set(Explorer(config).explore(max_states=10_000).actions) == {
         *("StartGet", "StartSet", "Get", "Look", "Create", "Swap", "Settle", "Find", "Current"),
         *("Confirm", "FindConfirmation", "Help"),
         *("LoseReply", "Delay", "GiveUp", "Arrive", "Vanish"),
