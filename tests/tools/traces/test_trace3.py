@@ -38,16 +38,18 @@ def recorded(etcd3_server: EtcdServer, tmp_path_factory: pytest.TempPathFactory)
     return play(etcd3_server, tmp_path_factory.mktemp("traces3"), "traced")
 
 
+def make_handlers(etcd3_server: EtcdServer, run_id: str, count: int) -> list[Any]:
+    """Return the handlers of a job with at least two nodes, and at most ``count``."""
+    options: dict[str, Any] = {"last_call_timeout": LONG, "timeout": LONG, "keep_alive_ttl": LONG}
+    parameters = RendezvousParameters("rallypoint-etcd3", etcd3_server.get_endpoint(), run_id, 2, count, **options)
+    return [create_etcd3_handler(parameters) for _ in range(count)]
+
+
 def play(etcd3_server: EtcdServer, place: Path, run_id: str) -> Path:
     """Two nodes join, and a third is admitted. One is lost, the others form a new round, and the run is closed."""
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(3) as pool:
         patch.setenv(TRACE_VARIABLE, str(place))
-        where = etcd3_server.get_endpoint()
-        options: dict[str, Any] = {"last_call_timeout": LONG, "timeout": LONG, "keep_alive_ttl": LONG}
-        handlers = [
-            create_etcd3_handler(RendezvousParameters("rallypoint-etcd3", where, run_id, 2, 3, **options))
-            for _ in range(3)
-        ]
+        handlers = make_handlers(etcd3_server, run_id, 3)
 
         def meet(members: list[Any], last_call: float) -> list[Any]:
             for member in members:
@@ -72,6 +74,17 @@ def play(etcd3_server: EtcdServer, place: Path, run_id: str) -> Path:
     return place
 
 
+def meet_twice(etcd3_server: EtcdServer, place: Path, run_id: str) -> Path:
+    """Two nodes form a round, leave it for a second one, and close the run."""
+    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(2) as pool:
+        patch.setenv(TRACE_VARIABLE, str(place))
+        handlers = make_handlers(etcd3_server, run_id, 2)
+        for _ in range(2):
+            assert sorted(pool.map(lambda handler: handler.next_rendezvous().rank, handlers)) == [0, 1]
+        assert [handler.shutdown() for handler in handlers] == [True] * 2
+    return place
+
+
 def run_of(place: Path) -> Run:
     [run] = read_runs([place])
     return run
@@ -91,7 +104,10 @@ def test_a_run_on_etcd_v3_is_a_run_of_the_model(recorded: Path) -> None:
 @pytest.mark.ci
 @pytest.mark.parametrize("grants_too", slow_except([False, True], True))
 def test_a_run_holds_when_each_write_loses_its_first_reply(grants_too, etcd3_server, tmp_path, monkeypatch) -> None:
-    """A repeated revoke or grant gets no revision, so TLC has to find its place."""
+    """A repeated revoke or grant gets no revision, so TLC has to find its place.
+
+    TLC tries each order in which the lost writes can arrive, so it gets the smaller of the two jobs.
+    """
     perform, sent = EtcdV3.perform, set()
 
     def lossy(self, request, deadline):
@@ -102,7 +118,8 @@ def test_a_run_holds_when_each_write_loses_its_first_reply(grants_too, etcd3_ser
         raise EtcdUnavailable("the reply was lost", maybe_applied=True)
 
     monkeypatch.setattr(EtcdV3, "perform", lossy)
-    run = run_of(play(etcd3_server, tmp_path, f"lossy-{grants_too}"))
+    assert replayed(play(etcd3_server, tmp_path / "three", f"lossy-{grants_too}")).lost > 10
+    run = run_of(meet_twice(etcd3_server, tmp_path / "two", f"lossy-pair-{grants_too}"))
     assert replay(run.rules, run.histories).lost > 10
     assert judge_by_tlc([timeline(run.rules, run.histories)]) == [Judgement(HOLDS)]
 
