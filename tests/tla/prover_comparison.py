@@ -15,6 +15,7 @@ from pathlib import Path
 from random_actions import DEFINITIONS, INT, MAX_ITEMS, TREE, Problem, Type
 
 from rallypoint.model.errors import UnusableError
+from rallypoint.model.explorer import collector_off
 from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import values
 from rallypoint.tla.tools.prover.actions import Walk
@@ -27,7 +28,7 @@ from rallypoint.tla.tools.prover.spaces import pick
 from rallypoint.tla.tools.prover.syntax import Module
 from rallypoint.tla.tools.prover.terms import Term, all_of, any_of, literal, negate
 from rallypoint.tla.tools.prover.values import UnsupportedError, Value
-from rallypoint.tla.tools.toolchain import find_jar, find_java
+from rallypoint.tla.tools.toolchain import archive_options, find_jar, find_java
 
 ATTEMPTS = [Attempt(100_000, {"mbqi": False})]
 LIMITS = (None, MAX_ITEMS)
@@ -70,6 +71,7 @@ def steps_of_tlc(folder: Path, problems: Sequence[Problem]) -> dict[int, list[tu
     lines += ["Next ==", *(f"  \\/ Action{k} /\\ FALSE" for k in range(len(problems)))]
     write_module(folder, "Evaluate", lines).with_suffix(".cfg").write_text("INIT Init NEXT Next")
     java = [find_java().path, "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", f"-Djava.io.tmpdir={folder}"]
+    java += archive_options(find_java(), find_jar())
     command = [*java, "-cp", find_jar().path, "tlc2.TLC", "-deadlock", "-nowarning", "Evaluate"]
     said = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=600, check=False).stdout
     assert "No error has been found" in said, said[said.find("rror") :][:3000]
@@ -108,6 +110,7 @@ def has_value(unknown: Value, value: values.Value, kind: Type) -> Term:
     return all_of([equal(unknown, known), *inclusions])
 
 
+@collector_off()
 def compare(folder: Path, problems: Sequence[Problem], limits: Sequence[int | None] = LIMITS) -> Comparison:
     module, taken = Module(write_for_prover(folder, problems)), steps_of_tlc(folder, problems)
     result = Comparison()

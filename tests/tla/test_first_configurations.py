@@ -16,15 +16,16 @@ from rallypoint.cli.main import main
 from rallypoint.tla import SPEC_DIR, find_files
 from rallypoint.tla.tools.editor import files, module_name
 from rallypoint.tla.tools.manifest import load_manifest
-from rallypoint.tla.tools.toolchain import find_jar, find_java
+from rallypoint.tla.tools.toolchain import archive_options, find_jar, find_java
 
 CONFIGS = {module_name(config): config for config in load_manifest()}
 FIRST = sorted(file.stem for file in find_files("MC*.cfg"))
 
 
 def tlc(folder: Path, module: str, *options: str) -> str:
-    java, jar = str(find_java().path), str(find_jar().path)
-    command = [java, "-XX:TieredStopAtLevel=1", "-cp", jar, "tlc2.TLC", *options, f"{module}.tla"]
+    java, jar = find_java(), find_jar()
+    settings = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx1g", *archive_options(java, jar)]  # to start faster
+    command = [java.path, *settings, "-cp", jar.path, "tlc2.TLC", *options, f"{module}.tla"]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=120, check=False).stdout
 
 

@@ -18,7 +18,7 @@ from rallypoint.tla import SPEC_DIR
 from rallypoint.tla.tools import twin_store
 from rallypoint.tla.tools.graph import compare
 from rallypoint.tla.tools.manifest import load_manifest
-from rallypoint.tla.tools.tlc import run, run_all
+from rallypoint.tla.tools.tlc import run
 from rallypoint.tla.tools.twin import model_graph
 
 pytestmark = pytest.mark.ci
@@ -42,8 +42,7 @@ def test_tlc_and_the_model_have_the_same_graph(name):
 
 @pytest.mark.parametrize("name", slow_except(OTHERS, "store-without-tombstones", "store-tombstone-as-value"))
 def test_tlc_has_the_verdict_of_the_manifest(name):
-    [(_, result)] = run_all([CONFIGS[name].job()], parallel=1)
-    assert CONFIGS[name].surprises(result) == []
+    assert CONFIGS[name].surprises(run(replace(CONFIGS[name].job(), coverage=False))) == []
 
 
 @pytest.mark.slow

@@ -94,7 +94,7 @@ def test_a_stored_copy_of_the_modules_defines_all_that_its_configurations_name(s
 
 @pytest.mark.ci
 def test_a_property_that_a_copy_lacks_is_named(stored_modules, capsys):
-    assert main(["tlc", "lost-lease", "--spec-dir", str(stored_modules)]) == 0
+    assert main(["tlc", "lost-join", "--spec-dir", str(stored_modules)]) == 0
     assert re.search(r"warning: not checked, .*LastCallIsKept", capsys.readouterr().out)
 
 

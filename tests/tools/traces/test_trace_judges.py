@@ -28,7 +28,7 @@ from rallypoint.testing.traces.record import Attempt, Met
 from rallypoint.testing.traces.validation import judge_runs
 from rallypoint.tla.tools import trace as tlc_trace
 from rallypoint.tla.tools.toolchain import Java
-from rallypoint.tla.tools.trace import Item, validate
+from rallypoint.tla.tools.trace import Item, Trace, validate
 from rallypoint.tla.tools.trace_etcd import ETCD
 from tools.mutants import kills
 from tools.mutants.faults import FAULTS
@@ -66,19 +66,22 @@ def test_random_runs_of_the_model_are_accepted() -> None:
     assert validated.states > 1_500
 
 
-def test_a_node_that_has_left_may_still_read() -> None:
+def with_a_read_by_a_node_that_has_left() -> Trace:
     [one] = traces(1, 10, seed=7)
     look = Item(7, "look", etcd.Get(active_version_key(one.rules)), etcd.Failed(etcd.NOT_FOUND))
-    validated = validate([replace(one, items=[look, *one.items])], ETCD)
-    assert (validated.failure, validated.refusals) == ("", (None,))
+    return replace(one, items=[look, *one.items])
 
 
-def test_a_write_may_go_unanswered_any_number_of_times() -> None:
+def with_a_long_outage() -> Trace:
     [one] = traces(1, 30, seed=7)
     first = next(at for at, item in enumerate(one.items) if isinstance(item.request, etcd.Cas))
     outage = [Item(one.items[first].slot, "lost", one.items[first].request)] * (tlc_trace.GENEROUS + 1)
-    validated = validate([replace(one, items=[*one.items[:first], *outage, *one.items[first:]])], ETCD)
-    assert (validated.failure, validated.refusals) == ("", (None,))
+    return replace(one, items=[*one.items[:first], *outage, *one.items[first:]])
+
+
+def test_a_node_that_has_left_may_still_read_and_a_write_may_go_unanswered_any_number_of_times() -> None:
+    validated = validate([with_a_read_by_a_node_that_has_left(), with_a_long_outage()], ETCD)
+    assert (validated.failure, validated.refusals) == ("", (None, None))
 
 
 @pytest.mark.slow
