@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
@@ -39,11 +39,14 @@ class ForkServer:
     """Forks and reaps node processes until it is closed. ``threads`` counts the threads of its own process.
 
     The nodes get this ``environment``, and form their groups on this ``device``, which is "cpu" or "npu".
+    The server also imports the ``modules``, which each node would otherwise have to.
     """
 
-    def __init__(self, device: str = "cpu", environment: Mapping[str, str] = os.environ) -> None:
+    def __init__(
+        self, device: str = "cpu", environment: Mapping[str, str] = os.environ, modules: Sequence[str] = ()
+    ) -> None:
         self.device = device
-        main = partial(serve, device=device)
+        main = partial(serve, device=device, modules=modules)
         if device == "cpu" and environment == os.environ and _count_threads() == 1:  # This saves an import of torch.
             self._child = fork(main, grace_s=STOP_TIMEOUT_S, capture=True)
         else:
@@ -83,11 +86,11 @@ class ForkServer:
             raise UnusableError(failure, str(error), f"see its output: {self.tail()}") from None
 
 
-def serve(control: Connection, device: str) -> None:
+def serve(control: Connection, device: str, modules: Sequence[str]) -> None:
     """Fork and reap until the end of the pipe raises EOFError. Then kill and reap the nodes that are left."""
     os.environ.update(ENVIRONMENT)
     with lasting_objects():
-        for module in PRELOADED:
+        for module in (*PRELOADED, *modules):
             import_module(module)
         from rallypoint.npu.worker import prepare
 

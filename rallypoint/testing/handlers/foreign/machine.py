@@ -88,7 +88,8 @@ class ForeignMachine(RendezvousMachine):
         if device != "cpu":
             raise UnusableError("the workers of a foreign handler use only CPUs", f"device={device!r}", "leave it out")
         subject = cls.describe_subject(endpoint)
-        with closing(ForkServer(device, environment or os.environ)) as fork_server:
+        # Each node imports the module of the user's machine, which imports this one.
+        with closing(ForkServer(device, environment or os.environ, [__name__])) as fork_server:
             yield ForeignSession(subject, fork_server)
 
     @classmethod
