@@ -15,9 +15,11 @@ from typing import TYPE_CHECKING, cast
 from rallypoint.defects.record import C10D, Observation
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.defects.stage import Side, Stage
+from rallypoint.layers import additions
 from rallypoint.model.errors import UnusableError
 from rallypoint.testing.processes.child import ChildError, ChildTimeoutError, fork, spawn
 from rallypoint.testing.processes.fork_server import ENVIRONMENT, IMPORT_TIMEOUT_S
+from rallypoint.testing.processes.imports import lasting_objects
 from rallypoint.testing.processes.network import NoNetworkError
 
 if TYPE_CHECKING:
@@ -108,10 +110,13 @@ def _run_scenario(defect_id: str, side: str, bound: float, parent: Connection) -
 
 def _serve(parent: Connection) -> None:
     """Import what all scenarios need, and run them until the end of the pipe raises EOFError."""
-    import torch.distributed.run  # noqa: F401
-    from torch.distributed.elastic.rendezvous import etcd_rendezvous as theirs  # noqa: F401
+    with lasting_objects():
+        import torch.distributed.run  # noqa: F401
+        from torch.distributed.elastic.rendezvous import etcd_rendezvous as theirs  # noqa: F401
 
-    from rallypoint.impl import dynamic_rendezvous, etcd_rendezvous, etcd_rendezvous_backend  # noqa: F401
+        from rallypoint.impl import dynamic_rendezvous, etcd_rendezvous, etcd_rendezvous_backend  # noqa: F401
+
+        additions("impl", "elastic_agent")
 
     parent.send(None)
     while True:
