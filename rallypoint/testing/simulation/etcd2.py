@@ -35,8 +35,9 @@ class _Watch(NamedTuple):
     since: int
 
     def matches(self, event: _Event) -> bool:
-        is_below = self.is_recursive and event.key.startswith(f"{self.key.rstrip('/')}/")
-        return event.content is not None and event.number >= self.since and (event.key == self.key or is_below)
+        if event.number < self.since or event.content is None:
+            return False
+        return event.key == self.key or (self.is_recursive and event.key.startswith(f"{self.key.rstrip('/')}/"))
 
 
 class V2Api:
