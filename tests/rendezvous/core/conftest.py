@@ -27,7 +27,7 @@ def node(request: pytest.FixtureRequest, etcd_server: EtcdServer, pool: ThreadPo
     with find_free_port() as free:
         endpoint = f"127.0.0.1:{free.getsockname()[1]}" if backend == "c10d" else etcd_server.get_endpoint()
 
-    def create(lowest: int, highest: int, last_call: float = 0) -> Any:
+    def create(lowest: int, highest: int, last_call: float = 0, run_id: str = run_id) -> Any:
         options = {"keep_alive_ttl": 600} if backend in ("etcd", "etcd3") else {"keep_alive_interval": 200}
         options |= {"join_timeout": 60, "last_call_timeout": last_call}
         options |= {"is_host": not created} if backend == "c10d" else {}

@@ -152,12 +152,10 @@ def test_a_launch_that_has_ended_holds_no_thread_or_socket(etcd_server: EtcdServ
     assert call_in_fork(list_leftovers) == []
 
 
-@pytest.mark.parametrize(("asker", "question"), [(0, "num_nodes_waiting"), (1, "is_closed")])
-def test_members_agree_on_the_address_if_a_second_thread_sees_the_run_closed_just_before_a_join_returns(
-    node: Node, pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, asker: int, question: str
-) -> None:
-    monkeypatch.setenv(TRACE_VARIABLE, str(tmp_path))
-    members, outsider = [node(2, 2), node(2, 2)], node(2, 2)
+def join_while_the_run_closes(node: Node, pool: ThreadPoolExecutor, asker: int, question: str) -> list[Any]:
+    """Let two nodes join a new run. A second thread of one finds the run closed just before its join returns."""
+    run_id = uuid.uuid4().hex
+    *members, outsider = (node(2, 2, run_id=run_id) for _ in range(3))
     handler, other = members[asker], members[1 - asker]
     set_up = handler.rendezvous.setup_kv_store
 
@@ -168,14 +166,21 @@ def test_members_agree_on_the_address_if_a_second_thread_sees_the_run_closed_jus
         pool.submit(getattr(handler, question)).result(30)
         return set_up(version)
 
-    monkeypatch.setattr(handler.rendezvous, "setup_kv_store", set_up_after_a_question)
-    joins = {members[0]: begin_to_wait(pool, members[0])}
-    joins[members[1]] = pool.submit(members[1].next_rendezvous)
-    first, second = (join.result(30) for join in joins.values())
-    assert {first.rank, second.rank} == {0, 1}
-    assert first.bootstrap_store_info == second.bootstrap_store_info
-    (judged,) = judge_runs(read_runs([tmp_path]))
-    assert (judged.verdict, judged.rejection) == (HOLDS, None)
+    with mock.patch.object(handler.rendezvous, "setup_kv_store", set_up_after_a_question):
+        joins = {members[0]: begin_to_wait(pool, members[0])}
+        joins[members[1]] = pool.submit(members[1].next_rendezvous)
+        return [join.result(30) for join in joins.values()]
+
+
+def test_members_agree_on_the_address_if_a_second_thread_sees_the_run_closed_just_before_a_join_returns(
+    node: Node, pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv(TRACE_VARIABLE, str(tmp_path))
+    for asker, question in enumerate(["num_nodes_waiting", "is_closed"]):
+        first, second = join_while_the_run_closes(node, pool, asker, question)
+        assert {first.rank, second.rank} == {0, 1}, question
+        assert first.bootstrap_store_info == second.bootstrap_store_info, question
+    assert [(judged.verdict, judged.rejection) for judged in judge_runs(read_runs([tmp_path]))] == [(HOLDS, None)] * 2
 
 
 @pytest.mark.parametrize("node", ["etcd"], indirect=True)

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from datetime import timedelta
+from functools import partial
 from itertools import count
 from typing import Any, TypeAlias
 
+import etcd
 import numpy
 import pytest
 import torch
@@ -24,6 +25,7 @@ from rallypoint.impl.etcd_server import EtcdServer
 from rallypoint.impl.etcd_store import EtcdStore
 from rallypoint.impl.transport.etcd3_http import Etcd3Http
 from rallypoint.impl.transport.etcd_address import Access
+from rallypoint.testing.processes.child import fork
 
 Store: TypeAlias = Any  # EtcdStore or TCPStore; torch's stubs know a part of the interface only
 SHORT = timedelta(milliseconds=300)
@@ -367,22 +369,17 @@ def test_gloo_runs_collectives_on_the_store(make: Callable[[], Store]) -> None:
 @pytest.mark.covers("S-M")
 def test_init_process_group_works_with_the_store(etcd_server: EtcdServer, prefix: str) -> None:
     """init_process_group, new_group and monitored_barrier have global state, so each rank is a process."""
-    program = f"""
-import sys, datetime, etcd, torch, torch.distributed as dist
-from rallypoint.impl.etcd_store import EtcdStore
-rank = int(sys.argv[1])
-store = EtcdStore(etcd.Client("127.0.0.1", {etcd_server.get_port()}), "{prefix}")
-dist.init_process_group("gloo", store=store, rank=rank, world_size=2, timeout=datetime.timedelta(seconds=30))
-group = dist.new_group([0, 1])
-dist.monitored_barrier(group)
-seen = [None, None]
-dist.all_gather_object(seen, rank, group)
-print(seen)
-dist.destroy_process_group()
-"""
-    loopback = {**os.environ, "GLOO_SOCKET_IFNAME": "lo"}
-    ranks = [
-        subprocess.Popen([sys.executable, "-c", program, str(rank)], stdout=subprocess.PIPE, text=True, env=loopback)
-        for rank in range(2)
-    ]
-    assert [one.communicate(timeout=60)[0] for one in ranks] == ["[0, 1]\n"] * 2
+
+    def run_rank(rank: int, _: object) -> list[int | None]:
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        store = EtcdStore(etcd.Client("127.0.0.1", etcd_server.get_port()), prefix)
+        dist.init_process_group("gloo", store=store, rank=rank, world_size=2, timeout=timedelta(seconds=30))
+        group = dist.new_group([0, 1])
+        dist.monitored_barrier(group)
+        seen: list[int | None] = [None, None]
+        dist.all_gather_object(seen, rank, group)
+        dist.destroy_process_group()
+        return seen
+
+    with closing(fork(partial(run_rank, 0))) as first, closing(fork(partial(run_rank, 1))) as second:
+        assert first.receive(60) == second.receive(60) == [0, 1]

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
+from multiprocessing.connection import Connection
 
 import pytest
 import torch.distributed as dist
@@ -20,22 +21,22 @@ from rallypoint.impl.transport import tcpstore
 from rallypoint.impl.transport.notifier import KeyNotifier
 from rallypoint.impl.transport.tcpstore import NotAStoreError, TcpStore
 from rallypoint.impl.transport.tcpstore_server import serve
+from rallypoint.testing.processes import child
 from rallypoint.testing.processes.network import PORT, isolated
 
 SHORT = timedelta(seconds=0.3)
-HOST = """
-import sys, time, torch.distributed as dist
-store = dist.TCPStore("127.0.0.1", int(sys.argv[1]), is_master=True, wait_for_workers=False)
-print("up", flush=True)
-time.sleep(60)
-"""
 
 
-def host() -> subprocess.Popen[str]:
-    """A store in a process of its own."""
-    process = subprocess.Popen([sys.executable, "-c", HOST, str(PORT)], stdout=subprocess.PIPE, text=True)
-    assert process.stdout is not None
-    assert process.stdout.readline() == "up\n"
+def host() -> child.Child:
+    """Start a store in a process of its own."""
+
+    def serve_store(parent: Connection) -> None:
+        store = dist.TCPStore("127.0.0.1", PORT, is_master=True, wait_for_workers=False)
+        parent.send(store.port)
+        parent.recv()
+
+    process = child.fork(serve_store)
+    assert process.receive(60) == PORT
     return process
 
 
@@ -131,13 +132,12 @@ def test_the_client_notices_a_host_that_hangs_dies_or_comes_back() -> None:
     tcpstore.REPLY_TIMEOUT_S = usual
     os.kill(first.pid, signal.SIGCONT)
     assert (store.get("k"), store._line) == (b"v", connection)
-    first.kill()
-    first.wait()
+    first.close()
     with pytest.raises(dist.DistNetworkError, match="cannot be reached"):
         store.get("k")
     second = host()
     assert store.read("k") is None
-    second.kill()
+    second.close()
 
 
 @isolated(60)
