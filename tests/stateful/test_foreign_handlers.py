@@ -9,6 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from handler_jobs import with_warm_nodes
 from torch.distributed.elastic.rendezvous import RendezvousHandler
 from wrong_handlers import WRONG_HANDLERS, RightHandler
 
@@ -89,6 +90,7 @@ def test_random_examples_catch_a_wrong_handler(handler, machine_for):
     assert isinstance(find_violation(caught.value), Violation)
 
 
+@with_warm_nodes
 def test_a_handler_that_never_forms_a_round_does_not_pass(machine_for):
     machine = machine_for(RightHandler, recovery_s=0.5)
     machine.conf = {**machine.conf, "last_call_timeout": "3600"}
@@ -144,6 +146,7 @@ def test_the_example_of_the_manual_passes_and_names_what_it_has_not_checked(tmp_
         (derive(RendezvousMachine, handler_class=Abstract), {"cluster": "simulated"}, "ForeignMachine takes any"),
     ],
 )
+@with_warm_nodes
 def test_a_machine_that_cannot_test_its_handler_names_the_cause(machine, arguments, cause):
     with pytest.raises(UnusableError, match=cause):
         run_machine(machine, examples=1, **arguments)

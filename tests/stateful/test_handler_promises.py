@@ -6,6 +6,7 @@ from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
+from handler_jobs import with_warm_nodes
 
 from rallypoint.defects.scenarios import DEFECTS
 from rallypoint.impl.etcd_rendezvous import EtcdRendezvousHandler
@@ -402,6 +403,7 @@ class GivesUpWaitsEarly(EtcdRendezvousHandler):
         ("real", "OneAddress", "Group.*ConnectionRefused"),
     ],
 )
+@with_warm_nodes
 def test_a_new_rank_0_that_publishes_the_address_of_the_old_one_is_found(cluster, unchecked, invariant):
     with closing(type("Planted", (EtcdMachine,), {"handler_class": KeepsTheMasterAddress})()) as state:
         state.run_begins((1, 2), 1, ROUND, cluster)

@@ -9,7 +9,7 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
-from handler_jobs import outcome, play, schedule
+from handler_jobs import outcome, play, schedule, with_warm_nodes
 from planted_machines import find_failure, invariant_that_failed, with_bug
 from samples import sized
 
@@ -66,6 +66,7 @@ def test_a_violation_on_a_tcpstore_comes_back_from_its_network_with_its_example(
     assert invariant_that_failed(found) == "ranks_are_unique"
 
 
+@with_warm_nodes
 def test_a_failure_on_the_users_etcd_leaves_no_key(own_etcd) -> None:
     assert find_failure(with_bug(EtcdMachine, "world_too_large"), "real", endpoint=own_etcd.get_endpoint())
     assert [leaf.key for leaf in own_etcd.get_client().read("/", recursive=True).leaves if leaf.key] == []

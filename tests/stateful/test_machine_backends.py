@@ -1,7 +1,19 @@
 """Bare handlers on each backend: every fault takes effect, planted bugs are found, and so are PyTorch's defects."""
 
 import pytest
-from handler_jobs import C10D, ETCD, ETCD3, ETCD_V2, counts_below, outcome, play, play_all, schedule, with_ttl
+from handler_jobs import (
+    C10D,
+    ETCD,
+    ETCD3,
+    ETCD_V2,
+    counts_below,
+    outcome,
+    play,
+    play_all,
+    schedule,
+    with_ttl,
+    with_warm_nodes,
+)
 from samples import slow_except
 
 from rallypoint.testing.handlers import agents
@@ -21,6 +33,7 @@ def patient(monkeypatch):
 
 @pytest.mark.ci
 @pytest.mark.parametrize("backend", slow_except([ETCD3, ETCD_V2], ETCD3))
+@with_warm_nodes
 def test_a_run_with_every_kind_of_fault_keeps_the_invariants(backend):
     steps = (
         f"{TWO}, meet 0, lose_request 0, lose_reply 0 1, lose_reply 0 2, lose_reply 1 1, run, cut 1, stop 0, wait, "

@@ -9,7 +9,18 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from handler_jobs import ETCD, ETCD3, ETCD_V2, counts_below, outcome, play, play_all, schedule, with_ttl
+from handler_jobs import (
+    ETCD,
+    ETCD3,
+    ETCD_V2,
+    counts_below,
+    outcome,
+    play,
+    play_all,
+    schedule,
+    with_ttl,
+    with_warm_nodes,
+)
 
 from rallypoint.cli.main import main
 from rallypoint.cli.shared.diagrams import run_events
@@ -81,6 +92,7 @@ def test_the_diagram_of_a_run_shows_its_faults(play_real):
     assert not [event for event in run_events(recorded) if socket.gethostname() + "-" in "".join(map(str, event))]
 
 
+@with_warm_nodes
 def test_a_schedule_is_replayed_from_its_file(tmp_path, capsys):
     file, report = tmp_path / "schedule.json", tmp_path / "report.json"
     file.write_text(schedule(*DEFECTS["L-L"], "upstream").dumps())

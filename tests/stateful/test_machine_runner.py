@@ -8,7 +8,7 @@ import pytest
 from hypothesis import core, seed, settings
 from hypothesis.reporting import with_reporter
 from hypothesis.stateful import rule
-from planted_machines import find_failure, with_bug
+from planted_machines import find_failure
 from untried import describe_untried
 
 from rallypoint.testing import Etcd3Machine, run_machine
@@ -17,14 +17,14 @@ from rallypoint.testing.handlers.tried import Choice
 from rallypoint.testing.results import Result
 
 pytestmark = [pytest.mark.ci, pytest.mark.filterwarnings("ignore:Mine has passed")]
-WITHOUT_RULES = dict.fromkeys(Etcd3Machine.rules_on("simulated"))
+Idle = type("Idle", (Etcd3Machine,), dict.fromkeys(Etcd3Machine.rules_on("simulated")))
 
 
 def drawn_values(decorate=lambda machine: machine, **arguments):
     """Run a machine that only notes numbers, and return these."""
     values = []
 
-    class Mine(type("Idle", (Etcd3Machine,), WITHOUT_RULES)):
+    class Mine(Idle):
         @rule(value=Choice(*range(1000)))
         def note(self, value):
             values.append(value)
@@ -47,7 +47,7 @@ def test_the_settings_of_the_class_give_the_numbers_of_examples_and_steps():
 
 
 def test_a_rare_value_is_preferred_and_one_without_effect_is_named():
-    class Mine(type("Idle", (Etcd3Machine,), WITHOUT_RULES)):
+    class Mine(Idle):
         @rule(who=Choice(*["usual"] * 10_000, "rare", "nobody"))
         @has_effect("questions")
         def somebody_asks(self, who):
@@ -66,10 +66,16 @@ def test_the_summary_names_a_whole_rule_once_and_stays_brief():
 
 
 def test_a_run_that_stops_shrinking_says_how_to_go_on():
-    machine = type("Mine", (with_bug(Etcd3Machine, "rank_always_zero"),), {"shrinking_s": 1e-9})
+    class Mine(Idle):
+        shrinking_s = 1e-9
+
+        @rule(value=Choice(*range(10)))
+        def fail(self, value):
+            assert value == 0
+
     reports = []
     with with_reporter(reports.append):
-        find_failure(machine, shrinks=True)
+        find_failure(Mine, shrinks=True)
     assert "set shrinking_s" in "".join(reports)
     assert "REPORT" not in "".join(reports)
 

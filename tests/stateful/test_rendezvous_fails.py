@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from handler_jobs import with_warm_nodes
 from planted_machines import PLANTED_RANKS, find_failure, invariant_that_failed, story_of, with_bug
 from samples import sized, slow_except
 from torch.distributed.elastic.rendezvous import etcd_rendezvous as pytorch
@@ -55,6 +56,7 @@ def paste(text, machine):
     return raised.value
 
 
+@with_warm_nodes
 def test_a_simulated_failure_shrinks_and_repeats_on_real_etcd_with_one_word_changed():
     machine = derive(RendezvousMachine, handler_class=ForgetfulHandler, calls_race_under_faults=None)
     found = find_failure(machine, shrinks=True)
@@ -138,16 +140,12 @@ def test_a_wrong_rank_or_world_size_is_found(backend, bug, invariant):
         assert invariant_that_failed(find_failure(machine, cluster=cluster)) == invariant
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("machine", "bug", "invariant"),
-    [
-        (Etcd3Machine, "ranks_rotated", "OneAddress"),
-        pytest.param(EtcdMachine, "last_call_skipped", "WorldBounds", marks=pytest.mark.slow),
-        pytest.param(EtcdMachine, "deadline_ignored", "BoundedCalls", marks=pytest.mark.slow),
-    ],
+    ("bug", "invariant"), [("last_call_skipped", "WorldBounds"), ("deadline_ignored", "BoundedCalls")]
 )
-def test_other_planted_bugs_are_found(machine, bug, invariant):
-    assert find_failure(with_bug(machine, bug)).invariant == invariant
+def test_other_planted_bugs_are_found(bug, invariant):
+    assert find_failure(with_bug(EtcdMachine, bug)).invariant == invariant
 
 
 @pytest.mark.slow

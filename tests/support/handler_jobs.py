@@ -2,14 +2,26 @@
 
 import json
 from dataclasses import replace
+from functools import partial, wraps
 
 from rallypoint.testing.handlers.session import SimulatedSession, play_on_new_store
+from rallypoint.testing.processes.child import call_in_fork
 from rallypoint.testing.processes.logs import silence_logs
 from rallypoint.testing.results import defect_of
 from rallypoint.testing.schedule import Wait
 from rallypoint.testing.schedule_reader import load_schedule
 
 ETCD, ETCD3, C10D, ETCD_V2 = "rallypoint-etcd", "rallypoint-etcd3", "rallypoint-c10d", "rallypoint-etcd-v2"
+
+
+def with_warm_nodes(test):
+    """Run a test in a fork. A fork has a single thread, so its ``ForkServer`` need not import torch again."""
+
+    @wraps(test)
+    def run(*arguments, **named):
+        call_in_fork(partial(test, *arguments, **named), 600)
+
+    return run
 
 
 def schedule(size, commands, kind="ours", **fields):
@@ -33,7 +45,8 @@ def play(given):
 
 def play_all(schedules):
     """Run the values of a dictionary on one store, and return their results under the same keys."""
-    return dict(zip(schedules, play_on_new_store(list(schedules.values())), strict=True))
+    results = call_in_fork(partial(play_on_new_store, list(schedules.values())), 600)  # as in ``with_warm_nodes``
+    return dict(zip(schedules, results, strict=True))
 
 
 def outcome(result):
