@@ -74,10 +74,11 @@ def page() -> str:
 def generated() -> dict[str, str]:
     """Return the text of each generated file, by its path in ``tla/``."""
     texts = {"agent/ProofTypes.tla": read_source(SPEC_DIR / "ProofTypes.tla")}  # An editor looks in one folder only.
-    for config in select(_load(), READY):
+    manifest = _load()
+    for config in select(manifest, READY):
         folder = config.spec_dir.relative_to(SPEC_DIR)
         texts |= {str(folder / name): text for name, text in files(config).items()}
-    texts.update(FaultChoice(depth=SIMULATED_DEPTH).files(instance("etcd", _load(), is_simulated=True)))
+    texts.update(FaultChoice(depth=SIMULATED_DEPTH).files(instance("etcd", manifest, is_simulated=True)))
     return texts
 
 

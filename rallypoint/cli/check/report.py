@@ -152,10 +152,11 @@ def _code(reviewed: Iterable[Reviewed]) -> Iterator[dict[str, Any]]:
             if place is not None:
                 naming[place].append(item.clause.id)
                 names[place] = name
+    lexer, formatter = PythonLexer(), HtmlFormatter(nowrap=True)
     for place in sorted(names, key=lambda place: (place.file, place.line)):
         text = text_at(place)
         if place.file.endswith(".py"):
-            text = Markup(highlight(text, PythonLexer(), HtmlFormatter(nowrap=True)))
+            text = Markup(highlight(text, lexer, formatter))
         yield {"name": names[place], "place": place, "text": text, "clauses": naming[place]}
 
 

@@ -110,11 +110,8 @@ def read_searches(file: Path, manifest: Iterable[Config]) -> Explored:
 
 def configs_of(clause: Clause, manifest: Iterable[Config]) -> list[Config]:
     """Return the configurations of the clause's protocol whose search checks one of its properties."""
-    return [
-        config
-        for config in manifest
-        if of_module(config.module) == clause.protocol and _checked_by(config) & set(clause.properties)
-    ]
+    protocol, properties = clause.protocol, set(clause.properties)
+    return [config for config in manifest if _checked_by(config) & properties and of_module(config.module) == protocol]
 
 
 def _checked_by(config: Config) -> set[str]:
