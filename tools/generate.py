@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from rallypoint.cli.shared.garbage import collect_rarely
 from rallypoint.model.errors import UnusableError
 from tools.review.broken_code import explain
 
@@ -102,4 +103,5 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
+    collect_rarely()
     sys.exit(main())

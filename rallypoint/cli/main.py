@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import click
 
+from rallypoint.cli.shared.garbage import collect_rarely
 from rallypoint.cli.shared.progress import report_progress
 from rallypoint.layers import additions
 from rallypoint.model.errors import UnusableError
@@ -130,8 +131,9 @@ def main(arguments: Sequence[str] | None = None, command: click.Command = rallyp
     signal.
     """
     _ended_by.clear()
-    if arguments is None:  # Keep hypothesis from writing into the current folder.
-        os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", os.devnull)
+    if arguments is None:
+        os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", os.devnull)  # It would write into the current folder.
+        collect_rarely()
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):  # A run id may have characters that the terminal's encoding lacks.
             stream.reconfigure(errors="backslashreplace")

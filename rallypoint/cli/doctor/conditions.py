@@ -6,6 +6,7 @@ Each probe runs in its own child process, so that a crash or a hang becomes a fi
 from __future__ import annotations
 
 import contextlib
+import gc
 import importlib
 import json
 import os
@@ -125,6 +126,7 @@ def run(probe: Probe, environment: Mapping[str, str] | None = None) -> Finding:
 
 def answer() -> None:
     """Run the function that the command line names, and print its finding as JSON. This is the child's entry point."""
+    gc.disable()  # The process is short, and collections would slow the import of torch down.
     stdout = os.dup(1)
     os.dup2(2, 1)  # Only the finding may go to stdout.
     finding: Finding = getattr(importlib.import_module(sys.argv[1]), sys.argv[2])(*sys.argv[3:])
