@@ -138,6 +138,7 @@ def test_only_files_with_their_generated_text_count_as_generated():
 @pytest.mark.ci
 def test_a_changed_test_runs_or_is_not_checked(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(quick_tests.ROOT))  # The plugin is in tools/.
+    monkeypatch.setenv("PYTEST_ADDOPTS", "-p no:hypothesispytest -p no:xdist")  # pytest starts twice as fast.
     monkeypatch.setattr(quick_tests, "ROOT", tmp_path)
     (tmp_path / "test_a.py").write_text(
         "import pytest\n"

@@ -43,6 +43,16 @@ Gets = 0
 Vanishings = 0
 GiveUps = 1
 """
+SMALL_CLAUSE = """
+[[clause]]
+id = "B-SMALL"
+api = "EtcdRendezvousBackend"
+statement = "No update is lost."
+why = "Two nodes would get one rank."
+sources = ["property 3"]
+properties = ["NoLostUpdate"]
+code = ["model/register/operation.py:lost"]
+"""
 
 
 def commit(clone):
@@ -74,8 +84,15 @@ def clone(tmp_path):
 
 @pytest.fixture
 def small_clone(tmp_path):
-    """A copy with two small configurations of the register, whose review finds only the tests in tests/small."""
-    copy(tmp_path, "docs", "site")
+    """A copy with one clause and two small configurations of the register.
+
+    Its review finds only the tests in tests/small, and runs only one of the stateful tests.
+    """
+    copy(tmp_path, "docs", "site", "examples", "benchmarks", "tests", "clauses.toml")
+    for folder in "tests/support", "tests/stateful":
+        shutil.copytree(ROOT / folder, tmp_path / folder)
+    shutil.copy(ROOT / "tests/conftest.py", tmp_path / "tests/stateful")  # The small tests start faster without it.
+    (tmp_path / "spec/clauses.toml").write_text(SMALL_CLAUSE)
     (tmp_path / "tools/generate.py").write_text("")
     (tmp_path / "tests/small").mkdir()
     (tmp_path / "tests/small/test_unchanged.py").write_text("def test_unchanged(): pass\n")
@@ -83,12 +100,19 @@ def small_clone(tmp_path):
         tmp_path,
         ("tools/review/chosen_tests.py", "tests/**/test_*.py", "tests/small/test_*.py"),
         ("tools/review/chosen_tests.py", "HISTORY_EXAMPLES = 10, 50", "HISTORY_EXAMPLES = 1, 1"),
+        ("tools/review/chosen_tests.py", "tuple(machines_of(protocol))", "()"),
         ("rallypoint/cli/shared/sampling.py", '"register": 2_000', '"register": 20'),
     )
     head, *entries = (tmp_path / "tla/manifest.toml").read_text().split("[[config]]")
     kept = [entry for entry in entries if 'name = "register-' not in entry or 'register-delayed-creation"' in entry]
     (tmp_path / "tla/manifest.toml").write_text("[[config]]".join([head, *kept]) + SMALL_REGISTER)
     return commit(tmp_path)
+
+
+@pytest.fixture
+def few_plugins(monkeypatch):
+    """The plugins of hypothesis and xdist would take half of the time of each small run of pytest."""
+    monkeypatch.setenv("PYTEST_ADDOPTS", "-p no:hypothesispytest -p no:xdist")
 
 
 def start_review(clone, *edits, options=()):
@@ -145,7 +169,7 @@ def test_a_change_of_both_sides_is_shown_side_by_side_with_its_graphs(small_clon
 
 
 @pytest.mark.ci
-def test_a_failure_is_printed_with_its_message_and_ends_the_tests(small_clone):
+def test_a_failure_is_printed_with_its_message_and_ends_the_tests(small_clone, few_plugins):
     (small_clone / "tests/small/test_a.py").write_text(
         "import pathlib, time\n"
         "def test_fails(): assert False, 'the rank is taken'\n"
@@ -164,7 +188,7 @@ def test_a_failure_is_printed_with_its_message_and_ends_the_tests(small_clone):
 
 
 @pytest.mark.ci
-def test_what_no_check_has_executed_is_named_and_does_not_pass(small_clone):
+def test_what_no_check_has_executed_is_named_and_does_not_pass(small_clone, few_plugins):
     (small_clone / ".coveragerc").write_text("[run]\nomit = *\n")
     (small_clone / "rallypoint/new.py").write_text("def sign(x):\n    if x < 0:\n        return -1\n    return 1\n")
     (small_clone / "tests/small/test_a.py").write_text(
@@ -186,20 +210,11 @@ def test_what_no_check_has_executed_is_named_and_does_not_pass(small_clone):
 
 @pytest.mark.ci
 def test_a_new_clause_is_on_the_first_screen_with_its_verdict(small_clone):
-    clause = """[[clause]]
-        id = "H-NEW"
-        api = "EtcdRendezvousHandler"
-        statement = "A node keeps its rank."
-        why = "It keeps its data."
-        sources = ["property 1"]
-        properties = ["RankUnique"]
-        code = ["model/etcd/requests.py:join"]
-    """
-    first = '[[clause]]\nid = "H-RANKS"'
-    code, report, markdown = review(small_clone, ("spec/clauses.toml", first, f"{clause}\n{first}"))
+    clause = SMALL_CLAUSE.replace("B-SMALL", "B-NEW").replace("No update is lost.", "A write keeps earlier updates.")
+    code, report, markdown = review(small_clone, ("spec/clauses.toml", SMALL_CLAUSE, SMALL_CLAUSE + clause))
     screen = "\n".join(markdown.splitlines()[:15])
-    assert (code, report["edited_clauses"], verdicts(report, "edited clauses")) == (0, ["H-NEW"], {"holds"})
-    assert "A node keeps its rank." in screen
+    assert (code, report["edited_clauses"], verdicts(report, "edited clauses")) == (0, ["B-NEW"], {"holds"})
+    assert "A write keeps earlier updates." in screen
     assert "make sure that they state this sentence" in screen
 
 
