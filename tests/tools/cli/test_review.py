@@ -40,7 +40,6 @@ RESULTS = f"""<testsuites><testsuite>
 @pytest.fixture(autouse=True)
 def _no_last_run(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(review, "LAST", tmp_path / "last")
-    monkeypatch.setattr(review, "load_manifest", lambda: MANIFEST)  # Reading it takes longer than a review.
 
 
 def run(*arguments: str) -> tuple[int, str]:
@@ -50,14 +49,10 @@ def run(*arguments: str) -> tuple[int, str]:
     return done.return_value, done.output
 
 
-@pytest.mark.ci
-def test_every_name_in_every_clause_exists() -> None:
+def test_every_name_exists_and_the_table_gives_most_of_its_width_to_the_statements() -> None:
     code, shown = run()
     assert code == 0, [line for line in shown.splitlines() if "not found" in line]
-
-
-def test_the_table_gives_most_of_its_width_to_the_statements() -> None:
-    assert "If the reply to `set_state` is lost after etcd has applied the write," in run()[1]
+    assert "If the reply to `set_state` is lost after etcd has applied the write," in shown
 
 
 def test_without_a_run_nothing_holds() -> None:
@@ -107,18 +102,20 @@ def test_a_clause_with_properties_must_name_their_model() -> None:
 def test_a_name_that_does_not_exist_is_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     broken = tmp_path / "clauses.toml"
     text = clauses.CLAUSES.read_text(encoding="utf-8")
-    for planted in (
-        ("model/etcd/worker.py:_become_member", "model/etcd/worker.py:_nett"),
-        ('"RankUnique"', '"RankUnik"'),
-        ("_in_a_job_of_fixed_size", "_in_a_job_of_fixed_sice"),
-        ('"L-W"', '"L-ZZ"'),
-    ):
-        assert planted[0] in text
-        broken.write_text(text.replace(*planted), encoding="utf-8")
-        monkeypatch.setattr(clauses.load_clauses, "__defaults__", (broken,))
-        code, shown = run()
-        assert code == 1
-        assert "not found" in shown
+    typos = {
+        "model/etcd/worker.py:_become_member": "model/etcd/worker.py:_nett",
+        '"RankUnique"': '"RankUnik"',
+        "_in_a_job_of_fixed_size": "_in_a_job_of_fixed_sice",
+        '"L-W"': '"L-ZZ"',
+    }
+    for right, wrong in typos.items():
+        text = text.replace(right, wrong)
+    broken.write_text(text, encoding="utf-8")
+    monkeypatch.setattr(clauses.load_clauses, "__defaults__", (broken,))
+    code, shown = run("--json", str(tmp_path / "out.json"))
+    assert (code, "defect L-ZZ not found" in shown) == (1, True)
+    lost = " ".join(json.loads((tmp_path / "out.json").read_text())["unresolved"])
+    assert [typo for typo in typos.values() if typo.strip('"') not in lost] == []
 
 
 def test_a_clause_that_nothing_shows_is_a_gap() -> None:
