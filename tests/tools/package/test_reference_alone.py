@@ -10,11 +10,23 @@ import pytest
 
 pytestmark = pytest.mark.ci
 ROOT = Path(__file__).parents[3]
-IMPORT_ALL = """
-import importlib, pkgutil, rallypoint
+COMMANDS = {
+    "tlc MCMeeting": "holds",
+    "prove meeting": "holds",
+    "explore lost-reply-upstream": "violated",
+    "review": " 0 names not found",
+    "trace tests/tools/traces/two_releases": "1 holds",
+}
+IMPORT_ALL_AND_RUN = """
+import contextlib, importlib, io, pkgutil, sys, rallypoint.__main__
 assert rallypoint.__file__.startswith({copy!r})
+for command, said in {commands!r}.items():
+    sys.argv[1:] = command.split()
+    with contextlib.redirect_stdout(io.StringIO()) as output:
+        code = rallypoint.__main__.main()
+    assert (code, said in output.getvalue()) == (0, True), (command, code, output.getvalue())
 for module in pkgutil.walk_packages(rallypoint.__path__, "rallypoint."):
-    if module.name not in ("rallypoint.__main__", "rallypoint.cli.conform.child"):
+    if module.name != "rallypoint.cli.conform.child":
         importlib.import_module(module.name)
 """
 
@@ -44,22 +56,8 @@ def run(copy, *arguments):
     return done.stdout
 
 
-def test_every_module_can_be_imported(copy):
-    run(copy, "-c", IMPORT_ALL.format(copy=str(copy)))
-
-
-@pytest.mark.parametrize(
-    ("command", "said"),
-    [
-        ("tlc MCMeeting", "holds"),
-        ("prove meeting", "holds"),
-        ("explore lost-reply-upstream", "violated"),
-        ("review", " 0 names not found"),
-        ("trace tests/tools/traces/two_releases", "1 holds"),
-    ],
-)
-def test_the_commands_work(copy, command, said):
-    assert said in run(copy, "-m", "rallypoint", *command.split())
+def test_the_commands_work_and_every_module_can_be_imported(copy):
+    run(copy, "-c", IMPORT_ALL_AND_RUN.format(copy=str(copy), commands=COMMANDS))
 
 
 @pytest.mark.parametrize(
