@@ -275,14 +275,22 @@ def own_ports() -> dict[str, str]:
 
 SCRIPTS = [one for one in in_language("sh") if one.values[0].runs and ".zh." not in one.values[0].page]
 """A Chinese page has the same scripts as the English one."""
+CONFTEST = """
+from hypothesis.internal.conjecture import providers
+from rallypoint.cli.shared.garbage import collect_rarely
+
+providers._get_local_constants = providers.Constants
+collect_rarely()
+"""
+"""In an editable installation, hypothesis would spend seconds on collecting the literals of our modules."""
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_a_script_runs(script: Block, endpoint: str, own_ports: dict[str, str], tmp_path: Path) -> None:
-    """It runs in an empty folder, with the files that its page tells the reader to save."""
+    """It runs in a new folder, with the files that its page tells the reader to save."""
     changes = {".venv/bin/": "", **(own_ports if "etcd --data-dir" in script.text else {HERE: endpoint})}
-    texts = {"script.sh": f"trap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n{script.text}"}
+    texts = {"script.sh": f"trap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n{script.text}", "conftest.py": CONFTEST}
     for block in BLOCKS:
         if block.page == script.page and (name := re.match(r"# (\w+\.py)\n", block.text)):
             texts[name[1]] = block.text
@@ -290,6 +298,7 @@ def test_a_script_runs(script: Block, endpoint: str, own_ports: dict[str, str], 
     for file, text in texts.items():
         (tmp_path / file).write_text(known.sub(lambda found: changes[found[0]], text))
     environment = {**os.environ, "PATH": f"{BIN}:{os.environ['PATH']}", "OMP_NUM_THREADS": "1"}
+    environment["HYPOTHESIS_NO_PLUGINS"] = "1"  # Only the extra dev installs any, and they are slow to import.
     command = ["bash", "-em", "script.sh"]
 
     def run() -> subprocess.CompletedProcess[str]:

@@ -74,9 +74,13 @@ SOURCES = (
 TERSE = re.compile(r"(?:May|Must not) live here|\bplain nodes?\b|^Who (?:has|is|waits)\b|^``\w+``: ", re.M)
 """Say what the module does, write "node of PyTorch", and begin a sentence with its subject."""
 
+TERSE_ANYWHERE = re.compile(TERSE.pattern.replace("^", ""))
+
 
 def wording_faults(source: str) -> list[str]:
     """Return the unwanted words in the docstrings and comments of a module. Code and quoted values are exempt."""
+    if not (UNWANTED.search(source) or TERSE_ANYWHERE.search(source)):  # Most modules need not be parsed.
+        return []
     statements = (node.value for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Expr))
     docstrings = [node.value for node in statements if isinstance(node, ast.Constant) and isinstance(node.value, str)]
     tokens = tokenize.generate_tokens(io.StringIO(source).readline)
