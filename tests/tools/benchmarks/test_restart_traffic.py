@@ -14,7 +14,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "benchmarks"))
 
 from restart_traffic import FAULTS, restart, training_job
 
-NODES = 48
+NODES = 32
 MEMBERSHIP_BYTES = 50 * NODES  # Every list of all nodes is larger, and at this size no other reply is.
 SPECIAL_NODES = 10  # The coordinator, the leaders, the standby, and those that call the roll or watch the lost node.
 

@@ -49,6 +49,7 @@ def test_a_part_that_dies_has_failed_and_the_others_count(monkeypatch, capfd, tm
     good = partial(Checked, [Row("live", "another part", "", "holds")])
     plan(monkeypatch, "live", Task("live jobs", part, "live"), Task("others", good, "live"))
     plan(monkeypatch, "tlc", Task("TLC", partial(part), "TLC"))
+    monkeypatch.setattr("rallypoint.cli.check.report.load_clauses", list)  # Their code is most of the page.
     files = ["--json", str(tmp_path / "check.json"), "--html", str(tmp_path / "check.html")]
     assert main(["check", "--only", "live", "--only", "tlc", *files]) == 1
     report = json.loads((tmp_path / "check.json").read_text())

@@ -205,25 +205,30 @@ def test_a_closed_pipe_ends_the_command_quietly(tmp_path: Path, flush: bool) -> 
 
 
 @pytest.mark.ci
-def test_a_dash_is_the_standard_output(shell: Shell, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_dash_is_the_standard_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     """Stdout gets only the JSON or SVG, so that another program can parse it. Messages go to stderr."""
-    ran = shell.run("explore", "closing-upstream", "--json", "-")
-    assert json.loads(ran.stdout)["as_expected"]
-    assert "every search as expected" in ran.stderr
-    assert shell.run("explore", "closing-upstream", "--svg", "-").stdout.startswith("<svg ")
+    monkeypatch.chdir(tmp_path)
+    assert main(["explore", "closing-upstream", "--json", "-"]) == 0
+    printed = capsys.readouterr()
+    assert json.loads(printed.out)["as_expected"]
+    assert "every search as expected" in printed.err
+    assert main(["explore", "closing-upstream", "--svg", "-"]) == 0
+    assert capsys.readouterr().out.startswith("<svg ")
     assert "only one can" in refused_in_this_process(capsys, "explore", "closing-upstream", "--svg=-", "--json=-")
     assert "it is read, too" in refused_in_this_process(capsys, "live", "walks", "--coverage", "-")
-    assert not (shell.folder / "-").exists()
+    assert not (tmp_path / "-").exists()
 
 
-@pytest.mark.parametrize("arguments", [["--help"], ["doctor", "--endpoint", "localhost:1"]])
+@pytest.mark.parametrize("arguments", [["--help"], ["doctor", "--endpoint", "127.0.0.1:{}"]])
 @pytest.mark.ci
-def test_a_full_disk_gives_a_one_line_error(shell: Shell, arguments: list[str]) -> None:
+def test_a_full_disk_gives_a_one_line_error(shell: Shell, dead_ports: tuple[int, int], arguments: list[str]) -> None:
     more = without_torch(shell)
     environment = {**os.environ, **more, "TMPDIR": str(shell.folder / "tmp"), MARK: shell.mark}
     with open("/dev/full", "w") as full:
         ran = subprocess.run(
-            [COMMAND, *arguments],
+            [COMMAND, *(word.format(dead_ports[0]) for word in arguments)],
             env=environment,
             stdout=full,
             stderr=subprocess.PIPE,

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -397,6 +398,7 @@ def test_a_repeated_key_injects_no_fault(browser: Browser, server: Server, key: 
     assert text_of(browser, "button.fault").startswith("Crash")
 
 
+@cache
 def violating(name: str) -> list[str]:
     """The steps of the shortest counterexample, by name."""
     from rallypoint.model.explorer import Explorer

@@ -184,7 +184,8 @@ def test_what_a_part_cannot_use_is_one_line(monkeypatch: pytest.MonkeyPatch, cap
 
 
 def test_check_writes_the_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The parts that take minutes are left out."""
+    """The parts that take minutes are left out, and so are the clauses, whose code is most of the page."""
+    monkeypatch.setattr("rallypoint.cli.check.report.load_clauses", list)
     monkeypatch.setattr(parts, "load_manifest", lambda: select(load_manifest(), NAMES))
     monkeypatch.setattr("rallypoint.tla.tools.proof.PROOFS", {"meeting": "Meeting"})
     assert main(["check", "--only", "model", "--only", "proof", "--html", str(tmp_path / "report.html")]) == 0

@@ -160,7 +160,8 @@ def test_a_store_that_cannot_list_its_keys(monkeypatch):
 
 @pytest.mark.ci
 @isolated(200)
-def test_doctor_checks_a_tcpstore():
+def test_doctor_checks_a_tcpstore(monkeypatch):
+    monkeypatch.setattr("rallypoint.cli.doctor.servers.ENVIRONMENT", ())  # test_cli.py runs the probes of the machine.
     server = serve(12345)
     server.set(dynamic.STATE + "job", written(500))
     code, told, printed = said("doctor", "127.0.0.1:12345")
