@@ -10,6 +10,8 @@ from rallypoint.testing.simulation import BACKENDS, SimulatedCluster
 C10D, ETCD3, ETCD, ETCD_V2 = BACKENDS
 EVERY_BACKEND = [ETCD3, *(pytest.param(backend, marks=pytest.mark.ci) for backend in (C10D, ETCD, ETCD_V2))]
 """The quick run has at most the case on ``ETCD3``."""
+with_rare_polls = pytest.mark.usefixtures("rare_polls")
+"""For a test of a long timer, in which polls would be nearly all of the work. It does not suit a test of a race."""
 
 
 def seconds_until_training(cluster, nodes, limit_s=200):

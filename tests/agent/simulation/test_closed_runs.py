@@ -5,7 +5,17 @@ from itertools import product
 
 import pytest
 from samples import slow_except
-from scripted_jobs import C10D, ETCD, ETCD3, ETCD_V2, log_of, punctual_cluster, seconds_until_training, start
+from scripted_jobs import (
+    C10D,
+    ETCD,
+    ETCD3,
+    ETCD_V2,
+    log_of,
+    punctual_cluster,
+    seconds_until_training,
+    start,
+    with_rare_polls,
+)
 
 from rallypoint.testing.agent.simulation.cluster import installed_program
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
@@ -80,6 +90,7 @@ def finish_a_in_a_closed_run(cluster, monkeypatch):
 
 @pytest.mark.parametrize("kind", slow_except([FaultKind.KILL, FaultKind.POWER_OFF], FaultKind.POWER_OFF))
 @pytest.mark.parametrize("backend", slow_except(BACKENDS, C10D))
+@with_rare_polls
 def test_a_finished_node_of_a_closed_run_gives_up_on_a_lost_member(backend, kind, monkeypatch):
     with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
         finish_a_in_a_closed_run(cluster, monkeypatch)
@@ -91,6 +102,7 @@ def test_a_finished_node_of_a_closed_run_gives_up_on_a_lost_member(backend, kind
 
 @pytest.mark.parametrize("cut_after_s", slow_except([10, LIFETIME_S - 30], LIFETIME_S - 30))
 @pytest.mark.parametrize("backend", slow_except(BACKENDS, C10D))
+@with_rare_polls
 def test_a_finished_node_of_a_closed_run_waits_for_a_member_through_an_outage(backend, cut_after_s, monkeypatch):
     with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
         finish_a_in_a_closed_run(cluster, monkeypatch)

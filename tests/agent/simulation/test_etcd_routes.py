@@ -1,7 +1,7 @@
 """A job gets on whatever stands between its nodes and etcd, as long as plain requests reach one member."""
 
 import pytest
-from scripted_jobs import ETCD, ETCD3, ETCD_V2, log_of, seconds_until_training, start
+from scripted_jobs import ETCD, ETCD3, ETCD_V2, log_of, seconds_until_training, start, with_rare_polls
 
 from rallypoint.testing import EtcdRoute, Fault, FaultKind, JobSpec
 from rallypoint.testing.simulation import SimulatedCluster
@@ -12,6 +12,7 @@ POLLS = "this node polls"
 
 @pytest.mark.parametrize("route", list(EtcdRoute)[1:], ids=lambda route: route.name)
 @pytest.mark.parametrize("backend", [ETCD3, ETCD, ETCD_V2])
+@with_rare_polls
 def test_a_job_restarts_rides_out_an_outage_and_replaces_a_node(backend, route):
     with SimulatedCluster(JobSpec(backend, 2, 2, 3, route=route)) as cluster:
         start(cluster, "AB", "S")

@@ -12,6 +12,7 @@ from scripted_jobs import (
     seconds_until_training,
     start,
     steady_cluster,
+    with_rare_polls,
 )
 
 from rallypoint.testing.agent.campaign import simulate
@@ -153,6 +154,7 @@ def test_a_node_of_the_next_job_waits_for_the_last_store_to_end_although_a_reply
     "fault",
     [pytest.param(Fault(FaultKind.LOSE_REPLY, "H"), marks=pytest.mark.slow), Fault(FaultKind.CUT_STORE, "A", 12)],
 )
+@with_rare_polls
 def test_a_host_that_has_left_keeps_the_store_through_a_fault_that_passes(job_whose_host_has_left, fault):
     cluster = job_whose_host_has_left
     cluster.advance(70)
@@ -161,6 +163,7 @@ def test_a_host_that_has_left_keeps_the_store_through_a_fault_that_passes(job_wh
     assert (cluster.exit_codes(), round_sizes(cluster), cluster.training_nodes()) == ({}, [2], ["A", "B"])
 
 
+@with_rare_polls
 def test_a_host_that_has_left_ends_the_job_when_too_few_nodes_have_remained_for_a_minute(job_whose_host_has_left):
     cluster = job_whose_host_has_left
     cluster.inject(Fault(FaultKind.KILL, "A"))
@@ -239,6 +242,7 @@ def test_a_node_that_was_blocked_does_not_give_up_on_the_store_for_one_lost_repl
 
 
 @pytest.mark.parametrize("pause_s", slow_except([32, 62, 92], 62))
+@with_rare_polls
 def test_two_short_cuts_do_not_repeat_a_round_that_is_finishing(pause_s):
     with steady_cluster(JobSpec(ETCD3, 2, 2, 3)) as cluster:
         start(cluster, "AB", B=NodeSpec(finish_s=200))
@@ -253,6 +257,7 @@ def test_two_short_cuts_do_not_repeat_a_round_that_is_finishing(pause_s):
 
 @pytest.mark.parametrize("backend", [C10D, ETCD3])
 @pytest.mark.parametrize(("saver", "is_agent_killed"), [("A", False), ("B", True)])
+@with_rare_polls
 def test_a_last_save_outlasts_the_failure_of_its_job_and_the_workers_lifetime(backend, saver, is_agent_killed):
     (other,) = set("AB") - {saver}
     with steady_cluster(JobSpec(backend, 2, 2, max_restarts=0)) as cluster:
@@ -270,6 +275,7 @@ def test_a_last_save_outlasts_the_failure_of_its_job_and_the_workers_lifetime(ba
 
 
 @pytest.mark.parametrize("backend", [C10D, ETCD3])
+@with_rare_polls
 def test_a_last_save_outlasts_the_grace_period_for_a_lost_node(backend):
     with steady_cluster(JobSpec(backend, 2, 2)) as cluster:
         start(cluster, "AB", A=NodeSpec(finish_s=100), B=NodeSpec(finish_s=10))

@@ -11,6 +11,7 @@ from scripted_jobs import (
     round_sizes,
     seconds_until_training,
     start,
+    with_rare_polls,
 )
 
 from rallypoint.model.agent.job.limits import Limits
@@ -93,6 +94,7 @@ def test_a_node_that_stays_alone_gives_up_at_its_join_timeout(backend):
 
 @pytest.mark.ci
 @every_backend
+@with_rare_polls
 def test_a_standby_outlasts_the_join_timeout(backend):
     with punctual_cluster(JobSpec(backend, 1, 2, conf={"join_timeout": "10"})) as cluster:
         start(cluster, "AB", standbys="S")
@@ -103,6 +105,7 @@ def test_a_standby_outlasts_the_join_timeout(backend):
 
 @pytest.mark.ci
 @every_backend
+@with_rare_polls
 def test_healthy_workers_go_on_for_the_grace_period_while_too_few_nodes_remain(backend):
     with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
         start(cluster, "AB")
@@ -191,6 +194,7 @@ def test_opening_the_workers_store_may_take_longer_than_a_heartbeat_lasts(backen
 @pytest.mark.ci
 @pytest.mark.parametrize("backend", [C10D, ETCD3])
 @pytest.mark.parametrize("then", ["finishes", "is lost"])
+@with_rare_polls
 def test_a_node_that_saves_outlasts_a_gap_and_a_dead_one_does_not(backend, then):
     with punctual_cluster(JobSpec(backend, 2, 2)) as cluster:
         start(cluster, "AB", B=NodeSpec(finish_s=GRACE_S + 20))
@@ -210,6 +214,7 @@ def test_a_node_that_saves_outlasts_a_gap_and_a_dead_one_does_not(backend, then)
 
 
 @pytest.mark.ci
+@with_rare_polls
 def test_a_finished_node_leaves_after_300_s_and_the_others_go_on():
     with punctual_cluster(JobSpec(C10D, 2, 2)) as cluster:
         start(cluster, "AB", A=NodeSpec(finish_s=315))

@@ -1,17 +1,24 @@
 """On the v2 API, an idle job hardly reads its round and yet notices each change, and old rounds leave no keys."""
 
 import pytest
-from scripted_jobs import ETCD, punctual_cluster, seconds_until_training, start
+from scripted_jobs import ETCD, punctual_cluster, seconds_until_training, start, with_rare_polls
 
-from rallypoint.impl.etcd.rendezvous import MAX_POLLED_NODES
 from rallypoint.impl.etcd.round_cache import MAX_AGE_S
 from rallypoint.testing import EtcdRoute, Fault, FaultKind, JobSpec
+from rallypoint.testing.agent.simulation.cluster import installed_program
 
 pytestmark = pytest.mark.ci
-NODES = "ABCDEFGHIJKLMNOP"[: MAX_POLLED_NODES + 1]
+NODES = "ABC"
 PROMPT_S = 5
 
 
+@pytest.fixture
+def three_nodes_are_many(monkeypatch):
+    monkeypatch.setattr(installed_program().module("rallypoint.impl.etcd.rendezvous"), "MAX_POLLED_NODES", 2)
+
+
+@pytest.mark.usefixtures("three_nodes_are_many")
+@with_rare_polls
 def test_an_idle_member_reads_its_round_only_to_check_the_watch(monkeypatch):
     with punctual_cluster(JobSpec(ETCD, len(NODES), len(NODES))) as cluster:
         start(cluster, NODES)
@@ -19,7 +26,7 @@ def test_an_idle_member_reads_its_round_only_to_check_the_watch(monkeypatch):
         monkeypatch.setattr(cluster.etcd.v2, "serve", lambda *request: reads.append(request[1:3]) or serve(*request))
         cluster.advance(MAX_AGE_S + 1)
         of_round = [target for method, target in reads if method == "GET" and "/rdzv" in target]
-        assert 0 < len(of_round) <= 2 * 3 * len(NODES)  # Polling takes 600 for each node.
+        assert 0 < len(of_round) <= 2 * 3 * len(NODES)  # Polling takes 60 for each node.
 
 
 @pytest.mark.parametrize(
@@ -31,6 +38,8 @@ def test_an_idle_member_reads_its_round_only_to_check_the_watch(monkeypatch):
     ],
     ids=["watches work", "they are refused", "they go silent"],
 )
+@pytest.mark.usefixtures("three_nodes_are_many")
+@with_rare_polls
 def test_idle_members_notice_a_newcomer(first, later, limit_s):
     with punctual_cluster(JobSpec(ETCD, len(NODES), len(NODES) + 1, route=first)) as cluster:
         start(cluster, NODES)

@@ -12,6 +12,7 @@ from scripted_jobs import (
     round_sizes,
     seconds_until_training,
     start,
+    with_rare_polls,
 )
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
@@ -130,6 +131,7 @@ def restart_with_a_slow_node(cluster):
 @pytest.mark.ci
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("at_request", [0, 4], ids=["while it stops", "while it joins"])
+@with_rare_polls
 def test_a_blocked_agent_is_left_behind_and_joins_again_later(backend, at_request):
     job = JobSpec(backend, 2, 3, max_restarts=1, conf={"last_call_timeout": "5"}, collectives_hang=True)
     with SimulatedCluster(job) as cluster:

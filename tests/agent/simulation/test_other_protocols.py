@@ -3,7 +3,17 @@
 from unittest.mock import patch
 
 import pytest
-from scripted_jobs import ETCD, ETCD3, ETCD_V2, EVERY_BACKEND, log_of, round_sizes, seconds_until_training, start
+from scripted_jobs import (
+    ETCD,
+    ETCD3,
+    ETCD_V2,
+    EVERY_BACKEND,
+    log_of,
+    round_sizes,
+    seconds_until_training,
+    start,
+    with_rare_polls,
+)
 
 from rallypoint.impl.core.version import RELEASE
 from rallypoint.model.agent.job.record import INTERRUPTED, RUNNING, Record, decode_record, encode_record
@@ -17,8 +27,8 @@ from rallypoint.testing.simulation import SimulatedCluster
 OLDER, NEWER = Release(), Release(RELEASE.protocol + 1, "99.0")
 
 
-def job(backend, min_nodes, max_nodes):
-    return SimulatedCluster(JobSpec(backend, min_nodes, max_nodes, 0, {"last_call_timeout": "1"}))
+def job(backend, min_nodes, max_nodes, **conf):
+    return SimulatedCluster(JobSpec(backend, min_nodes, max_nodes, 0, {"last_call_timeout": "1", **conf}))
 
 
 def start_with(release, cluster, names):
@@ -35,6 +45,7 @@ def is_refused(cluster, name, other):
 
 @pytest.mark.parametrize("backend", EVERY_BACKEND)
 @pytest.mark.parametrize("other", [OLDER, NEWER])
+@with_rare_polls
 def test_a_newcomer_is_refused_and_restarts_nobody(backend, other):
     with job(backend, 2, 3) as cluster:
         start_with(other, cluster, "AB")
@@ -80,7 +91,7 @@ def test_a_standby_that_has_come_before_the_first_record_is_refused():
 
 @pytest.mark.parametrize("backend", [ETCD3, ETCD, ETCD_V2])
 def test_a_killed_job_can_be_launched_again_with_another_version_at_once(backend):
-    with job(backend, 2, 2) as cluster:
+    with job(backend, 2, 2, outage_timeout="15") as cluster:
         start_with(OLDER, cluster, "AB")
         seconds_until_training(cluster, "AB")
         for name in "AB":

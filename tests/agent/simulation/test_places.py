@@ -2,6 +2,7 @@
 
 import pytest
 from samples import slow_except
+from scripted_jobs import with_rare_polls
 from watched_job import C10D, ETCD3, LIFETIME_S, SHORT, Job, both, on_etcd
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
@@ -36,6 +37,7 @@ def test_a_surplus_standby_outlasts_a_takeover_that_is_longer_than_its_join_time
 
 
 @pytest.mark.parametrize(("gap_s", "warns"), [(20, False), (900, True)])
+@with_rare_polls
 def test_a_finished_node_that_is_cut_off_as_the_job_ends_exits_with_0(gap_s, warns):
     with Job(C10D, 2, 2) as job:
         job.start_node("A", NodeSpec(finish_s=5))
@@ -122,10 +124,12 @@ def test_a_host_that_keeps_being_killed_uses_up_the_restarts(backend):
         job.ends(5, A=1)
 
 
+@with_rare_polls
 def test_occasional_kills_of_one_host_stay_free():
     with Job(ETCD3, 1, 2, keep_alive_ttl="300").started("AB") as job:
         for old, new in ("BC", "CD", "DE", "EF"):
-            job.advance(460)
+            if old != "B":
+                job.advance(460)
             job.hit(FaultKind.KILL, old)
             job.start_node(new, NodeSpec(host="B"))
             job.trains(["A", new], 15)

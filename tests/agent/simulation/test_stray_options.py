@@ -3,7 +3,17 @@
 import re
 
 import pytest
-from scripted_jobs import ETCD, ETCD3, ETCD_V2, EVERY_BACKEND, log_of, round_sizes, seconds_until_training, start
+from scripted_jobs import (
+    ETCD,
+    ETCD3,
+    ETCD_V2,
+    EVERY_BACKEND,
+    log_of,
+    round_sizes,
+    seconds_until_training,
+    start,
+    with_rare_polls,
+)
 
 from rallypoint.model.agent.job.planning import REFUSE, plan_round
 from rallypoint.model.agent.job.ranks import Offer
@@ -13,12 +23,13 @@ from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 from rallypoint.testing.simulation import SimulatedCluster
 
 
-def job(backend, node_unit):
-    return SimulatedCluster(JobSpec(backend, 2, 4, 0, {"last_call_timeout": "1", "node_unit": str(node_unit)}))
+def job(backend, node_unit, **conf):
+    return SimulatedCluster(JobSpec(backend, 2, 4, 0, {"last_call_timeout": "1", "node_unit": str(node_unit), **conf}))
 
 
 @pytest.mark.parametrize("backend", EVERY_BACKEND)
 @pytest.mark.parametrize(("of_job", "of_node"), [(2, 1), (1, 2)])
+@with_rare_polls
 def test_another_node_unit_restarts_nobody(backend, of_job, of_node):
     with job(backend, of_job) as cluster:
         start(cluster, "AB")
@@ -43,7 +54,7 @@ def test_another_nnodes_does_not_take_the_run_over_between_two_rounds(backend):
 @pytest.mark.ci
 @pytest.mark.parametrize("backend", [ETCD3, ETCD, ETCD_V2])
 def test_a_killed_job_can_be_launched_again_with_other_options_at_once(backend):
-    with job(backend, 2) as cluster:
+    with job(backend, 2, outage_timeout="15") as cluster:
         start(cluster, "AB")
         for name in "AB":
             cluster.inject(Fault(FaultKind.KILL, name))

@@ -3,7 +3,16 @@
 import re
 
 import pytest
-from scripted_jobs import C10D, ETCD3, EVERY_BACKEND, log_of, punctual_cluster, seconds_until_training, start
+from scripted_jobs import (
+    C10D,
+    ETCD3,
+    EVERY_BACKEND,
+    log_of,
+    punctual_cluster,
+    seconds_until_training,
+    start,
+    with_rare_polls,
+)
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
 
@@ -78,6 +87,7 @@ def test_a_round_that_fails_while_it_starts_belongs_to_the_interruption():
 
 
 @pytest.mark.ci
+@with_rare_polls
 def test_the_absence_of_a_node_is_no_loss_while_the_others_train():
     with punctual_cluster(JobSpec(ETCD3, 1, 2, conf={"outage_timeout": "10"})) as cluster:
         start(cluster, "AB")
