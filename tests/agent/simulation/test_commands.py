@@ -10,9 +10,9 @@ from scripted_jobs import (
     EVERY_BACKEND,
     catch_signals,
     log_of,
-    punctual_cluster,
     round_sizes,
     start,
+    steady_cluster,
 )
 
 from rallypoint.testing.cluster import Fault, FaultKind, JobSpec, NodeSpec
@@ -24,7 +24,7 @@ every_backend = pytest.mark.parametrize("backend", EVERY_BACKEND)
 
 def job(backend, low, high, restarts=0, program=None, **conf):
     spec = JobSpec(backend, low, high, restarts, {"last_call_timeout": "2", **conf})
-    return punctual_cluster(spec, program or program_with_commands())
+    return steady_cluster(spec, program or program_with_commands())
 
 
 def assert_exits(cluster, nodes):
@@ -51,6 +51,7 @@ def failure_counts(cluster):
 @pytest.mark.parametrize(("kind", "node", "staying"), [("drain", "B", "ASC"), ("restart", "", "ABC"), ("stop", "", "")])
 def test_all_workers_save_at_one_moment_and_no_restart_is_used(backend, kind, node, staying):
     with job(backend, 3, 3, no_retry_exit_code="64") as cluster:
+        cluster.make_punctual()
         start(cluster, "ABC", "S")
         times, savers = catch_signals(cluster, "ABC", save_s=20), list(cluster.workers())
         call = Call(cluster, kind, node)

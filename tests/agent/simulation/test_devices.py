@@ -48,6 +48,7 @@ def is_culprit_named(device, layout, fault, rank, hang_timeout, seed, program=No
     """Let one rank fail in two rounds while a standby waits."""
     device = replace(device, step=(*device.step, Operation.WORLD))
     cluster, nodes = training_job(device, layout, hang_timeout=hang_timeout, seed=seed, program=program)
+    patience_s = 90 if hang_timeout else 5 * TIMEOUT_S  # Without hang_timeout, only the watchdog notices a hang.
     with cluster:
         start(cluster, nodes, "S", **nodes)
         for rounds in 1, 2:
@@ -55,7 +56,7 @@ def is_culprit_named(device, layout, fault, rank, hang_timeout, seed, program=No
                 it for it in cluster._training.workers if it.record.is_running and it.record.rank == rank % sum(layout)
             )
             FAULTS[fault](worker)
-            cluster.wait_until(lambda: len(round_sizes(cluster)) > rounds, 90)  # noqa: B023
+            cluster.wait_until(lambda: len(round_sizes(cluster)) > rounds, patience_s)  # noqa: B023
             cluster.advance(4)
         culprit, log = worker.record.node, "\n".join(log_of(cluster, node) for node in nodes)
         named = set(re.findall(r"a worker (?:hung|failed) on ([\w.-]+)", log))

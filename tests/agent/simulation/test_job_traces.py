@@ -7,7 +7,7 @@ from scripted_jobs import ETCD3, catch_signals, punctual_cluster, seconds_until_
 from test_checkpoints import join_during_save
 from test_commands import assert_exits
 
-from rallypoint.model.agent.job.events import Planned, Sent, Written
+from rallypoint.model.agent.job.events import Planned, Sent, Stepped, Written
 from rallypoint.model.agent.job.machine.recording import VERSION
 from rallypoint.model.agent.job.record import Record
 from rallypoint.model.errors import UnusableError
@@ -36,10 +36,6 @@ BUGS = {
 def trace_random_jobs(backends, jobs, program=None):
     batches = [play_batch(Batch(backend, jobs, seed=1, is_traced=True), program) for backend in backends]
     return [job for batch in batches for job in batch.traces]
-
-
-def validate_random_jobs(backends, jobs, program=None):
-    return validate_jobs(trace_random_jobs(backends, jobs, program))
 
 
 def trace_a_save_a_signal_and_a_fatal_exit():
@@ -81,7 +77,8 @@ def test_a_planted_bug_is_rejected(problem):
     file, right, wrong = BUGS[problem]
     source = (PACKAGE / file).read_text()
     assert source.count(right) == 1
-    validation = validate_random_jobs(BACKENDS[:1], 12, Program(sources={file: source.replace(right, wrong)}))
+    program = Program(sources={file: source.replace(right, wrong)})
+    validation = validate_jobs(trace_random_jobs(BACKENDS[:1], 12, program))
     assert validation.verdict == "violated"
     assert any(problem in line for line in validation.problems), validation.problems
 
@@ -90,9 +87,13 @@ def test_a_planted_bug_is_rejected(problem):
 def test_the_steps_of_an_earlier_machine_count_until_it_decides_otherwise():
     edits = BUGS["makes another step"], ("model/agent/job/machine/recording.py", f"VERSION = {VERSION}", "VERSION = 1")
     sources = {file: (PACKAGE / file).read_text().replace(old, new) for file, old, new in edits}
-    earlier, today = (validate_random_jobs(BACKENDS[:1], 2, program) for program in (Program(sources=sources), None))
+    with punctual_cluster(JobSpec(ETCD3, 1, 1), Program(sources=sources)) as cluster:
+        texts = cluster.record_traces()
+        start(cluster, "A")
+        trace = parse_trace("A", bytes(texts["A"]))
+    earlier, steps = validate_jobs([[trace]]), sum(isinstance(event, Stepped) for _, event in trace.events)
     assert (earlier.verdict, earlier.problems) == ("holds", ())
-    assert 0 < earlier.checked["step"] < today.checked["step"]
+    assert 0 < earlier.checked["step"] < steps - earlier.checked["mixed step"]
 
 
 @pytest.mark.slow

@@ -86,6 +86,7 @@ def test_each_ending_has_its_own_report_and_only_a_dead_or_hung_job_raises_an_al
 @pytest.mark.parametrize("trained_s", [0.2, 20])
 def test_a_hang_is_no_training_even_among_the_first_collectives(trained_s):
     with job(ETCD3, 2, 2) as cluster:
+        cluster.make_punctual()
         for name in "AB":
             cluster.start_node(name)
         seconds_until_training(cluster, "AB")
@@ -127,6 +128,7 @@ def test_a_failure_that_was_lost_with_the_store_does_not_end_the_history():
 def test_an_event_that_is_dated_back_delays_no_sign_of_life():
     """A job whose signs of life are late counts as dead."""
     with job(ETCD3, 2, 2) as cluster:
+        cluster.make_punctual()
         start(cluster, "AB")
         cluster.advance(7)
         strike(FaultKind.HANG_WORKER, "B", 9000)(cluster)
