@@ -21,7 +21,6 @@ from pathlib import Path
 
 import pytest
 import yaml
-from samples import slow_except
 from warm_torchrun import install_warm_torchrun
 
 from rallypoint.impl.etcd_server import EtcdServer
@@ -112,6 +111,12 @@ class Cluster:
         self._start(programs / "kube-controller-manager", *options)
         for manifest in manifests:
             self.create(manifest)
+        Path("examples").mkdir()
+
+    def replace_job(self, job):
+        """Replace the Job, which has ended, by a new one."""
+        self.request("DELETE", f"{JOB}?propagationPolicy=Background")
+        self.create(job)
 
     def create(self, manifest):
         group = "api/v1" if manifest["apiVersion"] == "v1" else f"apis/{manifest['apiVersion']}"
@@ -195,10 +200,7 @@ def programs():
     return Path(found).parent
 
 
-@isolated(600)
-def test_evictions_are_free_and_a_failed_training_fails_the_job(programs, tls_files):
-    cluster = Cluster(programs, tls_files, read("etcd", "job"))
-    wait_for(lambda: cluster.request("GET", f"{PODS}?labelSelector=app%3Detcd")["items"])
+def check_that_evictions_are_free_and_a_failed_training_fails_the_job(cluster):
     evictions = 0
     while evictions < 20:
         pods = wait_for(lambda: cluster.start_pods() or cluster.outcome())
@@ -256,10 +258,7 @@ def test_a_pod_that_starts_after_the_success_does_not_fail_the_job(name):
             assert said in Path("pod.log").read_text()
 
 
-@isolated(800)
-def test_real_agents_survive_an_eviction_and_a_killed_pod_and_complete_the_job(programs, tls_files):
-    cluster = Cluster(programs, tls_files, read("etcd", "job"))
-    Path("examples").mkdir()
+def check_that_real_agents_survive_an_eviction_and_a_killed_pod_and_complete_the_job(cluster):
     Path("examples/train.py").write_text(TRAINING)
     wait_for(lambda: cluster.trains(4), 240)
     pod, evicted = cluster.running[0]
@@ -274,13 +273,9 @@ def test_real_agents_survive_an_eviction_and_a_killed_pod_and_complete_the_job(p
     assert cluster.request("GET", JOB)["status"]["failed"] == 1, "only the killed pod counts"
 
 
-@pytest.mark.parametrize("name", slow_except(["jobset", "trainjob"], "trainjob"))
-@isolated(1200)
-def test_under_an_operator_a_lost_pod_is_replaced_and_a_failed_job_restarts(name, programs, tls_files):
-    claim, *manifests = read(f"operators/{name}")
-    job = expand(manifests)
-    cluster, size = Cluster(programs, tls_files, [claim, job]), job["spec"]["completions"]
-    Path("examples").mkdir()
+def check_that_under_an_operator_a_lost_pod_is_replaced_and_a_failed_job_restarts(cluster, job):
+    size = job["spec"]["completions"]
+    Path("finish").unlink(missing_ok=True)
     Path("examples/train.py").write_text(f"{TRAINING}raise SystemExit(pathlib.Path('fail').exists())")
     wait_for(lambda: cluster.trains(size), 240)
     (_, killed), *others = cluster.running
@@ -292,16 +287,37 @@ def test_under_an_operator_a_lost_pod_is_replaced_and_a_failed_job_restarts(name
     Path("finish").touch()
     assert wait_for(cluster.run_kubelet, 240) == "Failed"
     Path("fail").unlink()
-    cluster.request("DELETE", f"{JOB}?propagationPolicy=Background")
-    cluster.create(job)
+    cluster.replace_job(job)
     assert wait_for(cluster.run_kubelet, 240) == "Complete"
+
+
+@isolated(1200)
+def test_a_job_and_a_trainjob_survive_lost_pods_and_fail_with_their_training(programs, tls_files):
+    """They share one control plane, whose start takes more processor time than a job does."""
+    cluster = Cluster(programs, tls_files, read("etcd", "job"))
+    wait_for(lambda: cluster.request("GET", f"{PODS}?labelSelector=app%3Detcd")["items"])
+    check_that_evictions_are_free_and_a_failed_training_fails_the_job(cluster)
+    cluster.replace_job(read("job")[-1])
+    check_that_real_agents_survive_an_eviction_and_a_killed_pod_and_complete_the_job(cluster)
+    claim, *manifests = read("operators/trainjob")
+    cluster.create(claim)
+    cluster.replace_job(job := expand(manifests))
+    check_that_under_an_operator_a_lost_pod_is_replaced_and_a_failed_job_restarts(cluster, job)
+
+
+@pytest.mark.slow
+@isolated(1200)
+def test_a_jobset_survives_a_lost_pod_and_restarts_after_a_failure(programs, tls_files):
+    claim, *manifests = read("operators/jobset")
+    job = expand(manifests)
+    cluster = Cluster(programs, tls_files, [claim, job])
+    check_that_under_an_operator_a_lost_pod_is_replaced_and_a_failed_job_restarts(cluster, job)
 
 
 @pytest.mark.slow
 @isolated(800)
 def test_real_agents_whose_training_fails_for_good_are_not_replaced(programs, tls_files):
     cluster = Cluster(programs, tls_files, read("etcd", "job"))
-    Path("examples").mkdir()
     Path("examples/train.py").write_text("raise SystemExit(3)")
     pods = []
     wait_for(lambda: pods.extend(cluster.start_pods()) or len(pods) == 4)
