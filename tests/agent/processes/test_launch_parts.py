@@ -57,8 +57,7 @@ def _call_under_torchrun(function: Callable[[], _T], args: object, module: str =
         (None, -1, None, "", None),
     ],
 )
-@in_own_process
-def test_the_launch_line_has_what_the_user_has_given(host, port, rank, endpoint, expected, style):
+def test_the_launch_line_has_what_the_user_has_given(host, port, rank, endpoint, expected, style, monkeypatch):
     """The script has options of the same names, which mean nothing to torchrun."""
     options = {"master-addr": host, "master_port": port, "node-rank": rank}
     given = {name: value for name, value in options.items() if value is not None}
@@ -66,8 +65,8 @@ def test_the_launch_line_has_what_the_user_has_given(host, port, rank, endpoint,
     variables = {f"PET_{name.upper().replace('-', '_')}": str(it) for name, it in given.items() if style == "PET"}
     args = argparse.Namespace(master_addr=host or "127.0.0.1", master_port=29500 if port is None else port)
     vars(args).update(node_rank=rank or 0, rdzv_endpoint=endpoint, training_script_args=["--master-port=1"])
-    sys.argv = ["torchrun", *words, "train.py", *args.training_script_args]
-    os.environ.update(variables)
+    monkeypatch.setattr(sys, "argv", ["torchrun", *words, "train.py", *args.training_script_args])
+    monkeypatch.setattr(os, "environ", variables)
     read = partial(launch_line.read_launch_line, 1, 2)
     try:
         line = _call_under_torchrun(read, args)[:3]
@@ -92,7 +91,7 @@ def test_a_relaunch_may_differ_only_in_its_time(name, is_dated):
 @pytest.mark.parametrize("restart", ["0", "1"])
 @pytest.mark.parametrize("step", ["0", "4"])
 @pytest.mark.parametrize("is_closed", [False, True])
-@in_own_process
+@mock.patch.dict(os.environ, clear=True)
 def test_only_a_later_step_of_the_same_slurm_job_succeeds_a_closed_run(job_id, restart, step, is_closed):
     os.environ.update(SLURM_JOB_ID="17", SLURM_RESTART_COUNT="0", SLURM_STEP_ID="0")
     earlier = launch.describe_launch("role", print, [])

@@ -7,11 +7,13 @@ import sys
 from pathlib import Path
 
 import pytest
+from samples import slow_except
 from whole_jobs import Job
 
 from rallypoint.impl.agent.elastic_agent import RallypointAgent
 from rallypoint.model.agent.job.roster import MAX_HISTORY_ROUNDS
 from rallypoint.model.core import codec
+from rallypoint.testing.agent.jobs.torchrun_job import BACKENDS, C10D
 from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci
@@ -35,6 +37,7 @@ def count_before_each_round():
     RallypointAgent._join = counted
 
 
+@pytest.mark.parametrize("backend", slow_except(BACKENDS, C10D))
 @isolated(300)
 def test_neither_the_objects_nor_the_files_of_an_agent_grow_with_the_rounds(backend):
     job = Job(backend, "2", f"--max-restarts={FIRST + ROUNDS + SAMPLES}")

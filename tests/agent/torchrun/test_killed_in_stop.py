@@ -6,7 +6,7 @@ import sys
 
 import pytest
 from samples import slow_except
-from scripts import ScriptJob
+from warm_starts import WarmJob
 
 from rallypoint.impl.agent.workers.fencing import await_orphaned_guards
 from rallypoint.testing.agent.jobs.torchrun_job import C10D
@@ -51,7 +51,7 @@ open(0).read()
 @pytest.mark.parametrize("keep_workers", slow_except(list(TRAINING), "on"))
 @isolated(240)
 def test_the_save_is_completed_and_a_new_agent_starts_its_worker_only_then(keep_workers):
-    job = ScriptJob(C10D, "1", conf=f"keep_workers={keep_workers}").runs(SCRIPT + TRAINING[keep_workers], "A")
+    job = WarmJob(C10D, "1", conf=f"keep_workers={keep_workers}").runs(SCRIPT + TRAINING[keep_workers], "A")
     job.hears("started")
     job.send_signal("A", signal.SIGINT)
     job.hears("saving")

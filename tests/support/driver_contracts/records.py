@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import os
+import tempfile
 from collections import namedtuple
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -13,7 +14,7 @@ from typing import Any
 
 from contract import Contract
 from hypothesis import strategies as st
-from isolated_tests import ProcessContract, write_file
+from isolated_tests import write_file
 from torch.distributed import HashStore  # type: ignore[attr-defined]
 
 from rallypoint.impl.agent import stable_repr
@@ -78,16 +79,17 @@ def an_argument_is_described_by_its_value_and_not_by_its_process(outer: str, inn
     assert describe(1, 10) == describe(1, 11) != describe(2, 10)
 
 
-@ProcessContract.drawing(rounds=st.lists(st.sampled_from([(0, 1), (0, 2), (1, 2)]), min_size=3, max_size=3))
+@Contract.drawing(rounds=st.lists(st.sampled_from([(0, 1), (0, 2), (1, 2)]), min_size=3, max_size=3), symbolic=False)
 def no_round_overwrites_the_logs_of_another(rounds: Sequence[tuple[int, int]]) -> None:
     """Each round has the number of its attempt and its own number. Both repeat if the store is lost."""
-    folders, parent = LogFolders(), Path.cwd()
-    for index, (attempt, number) in enumerate(rounds):
-        folders.make_room(attempt, number)
-        write_file(error_file := f"{parent}/attempt_{attempt}/0/error.json", str(index))
-        folders.remember(attempt, error_file)
-        folders.remember(attempt, os.devnull)
-    assert sorted(file.read_text() for file in parent.glob("*/0/error.json")) == ["0", "1", "2"]
+    folders = LogFolders()
+    with tempfile.TemporaryDirectory() as parent:
+        for index, (attempt, number) in enumerate(rounds):
+            folders.make_room(attempt, number)
+            write_file(error_file := f"{parent}/attempt_{attempt}/0/error.json", str(index))
+            folders.remember(attempt, error_file)
+            folders.remember(attempt, os.devnull)
+        assert sorted(file.read_text() for file in Path(parent).glob("*/0/error.json")) == ["0", "1", "2"]
 
 
 @Contract.drawing(are_proved=st.lists(st.booleans(), max_size=3), symbolic=False)
