@@ -255,10 +255,12 @@ def test_two_short_cuts_do_not_repeat_a_round_that_is_finishing(pause_s):
         assert (cluster.exit_codes(), round_sizes(cluster)) == ({"A": 0, "B": 0}, [2])
 
 
-@pytest.mark.parametrize("backend", [C10D, ETCD3])
-@pytest.mark.parametrize(("saver", "is_agent_killed"), [("A", False), ("B", True)])
+@pytest.mark.parametrize(
+    ("backend", "saver", "is_agent_killed"), [(C10D, "A", False), (ETCD3, "A", False), (ETCD3, "B", True)]
+)
 @with_rare_polls
 def test_a_last_save_outlasts_the_failure_of_its_job_and_the_workers_lifetime(backend, saver, is_agent_killed):
+    """On rallypoint-c10d, the store ends with A, and B then stops its workers."""
     (other,) = set("AB") - {saver}
     with steady_cluster(JobSpec(backend, 2, 2, max_restarts=0)) as cluster:
         start(cluster, "AB", **{saver: NodeSpec(finish_s=200), other: NodeSpec(finish_s=10)})
