@@ -181,6 +181,8 @@ class Training:
         self.has = (script.parts | {script.mistake}).__contains__
         self.round = None
         self.device, self.backend = devices.select(self.rank), devices.backend
+        # torch.manual_seed formats a stack trace for each kind of device that is not in use.
+        self.seed = torch.default_generator.manual_seed if devices == CPUS else torch.manual_seed
         self.dtype = getattr(torch, script.precision, torch.float32)
         self.state, self.is_local, self.in_commit = {}, False, id
         self.build_model()
@@ -205,7 +207,7 @@ class Training:
         self.values.update(best=math.inf, scores=[])
 
     def build_model(self):
-        torch.manual_seed(self.rank * self.has("unseeded weights"))
+        self.seed(self.rank * self.has("unseeded weights"))
         norm = nn.BatchNorm1d(6) if self.has("batch norm") else nn.Identity()
         self.model = nn.Sequential(nn.Linear(4, 6), norm, nn.Sequential(nn.Tanh()), nn.Dropout(0.2), nn.Linear(6, 4))
         if self.script.unusual:
@@ -276,7 +278,7 @@ class Training:
     def take_step(self, batch):
         step = self.round.step
         self.reach("forward")
-        torch.manual_seed(10 * step + self.rank)
+        self.seed(10 * step + self.rank)
         if self.has("accumulation"):
             with self.parallel.no_sync():
                 self.scaler.scale(self.compute_loss(self.parallel, batch + 5000)).backward()

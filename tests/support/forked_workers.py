@@ -10,10 +10,12 @@ import socket
 import sys
 import time
 import traceback
+from multiprocessing import Pipe
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from worker_costs import import_for_workers, keep_gloo_from_spinning
 
 from rallypoint.impl.agent.workers.channels import CHANNEL_VARIABLE, Channel
 from rallypoint.impl.training.rounds import link
@@ -24,6 +26,7 @@ STARTS_ANEW = 75
 """A worker that starts anew becomes a program that exits with this code, and a new fork gets its round."""
 MAX_ROUNDS = 8
 AFTER_FAILURE = Stop(signal.SIGKILL, timeout_s=180, has_anything_failed=True)
+import_for_workers()
 
 
 def ask_for(command):
@@ -34,18 +37,25 @@ def ask_for(command):
         time.sleep(0.005)
 
 
-def start_store():
-    """Return its port. It has a process of its own, because a fork would inherit the locks of its thread."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        address = listener.getsockname()
-        if not os.fork():
-            try:
-                libuv = torch.__version__ >= "2.13"  # Its server takes no socket in torch 2.7.
-                _store = dist.TCPStore(*address, is_master=True, master_listen_fd=listener.detach(), use_libuv=libuv)
-                signal.pause()
-            finally:
-                os._exit(1)
-    return address[1]
+def start_store_server():
+    """Return a pipe that answers each message with the port of a new store.
+
+    The stores have a process of their own, because a fork would inherit the locks of their threads.
+    """
+    ours, theirs = Pipe()
+    if not os.fork():
+        try:
+            stores, libuv = [], torch.__version__ >= "2.13"  # Its server takes no socket in torch 2.7.
+            while theirs.recv():
+                listener = socket.create_server(("127.0.0.1", 0))
+                address = listener.getsockname()
+                theirs.send(address[1])
+                store = dist.TCPStore(*address, is_master=True, master_listen_fd=listener.detach(), use_libuv=libuv)
+                stores.append(store)
+        finally:
+            os._exit(1)
+    theirs.close()
+    return ours
 
 
 def exit_code_of(script):
@@ -66,12 +76,15 @@ class ForkedJob:
         self.pids, self.codes, self.ports = {}, {}, []
         self.output = os.open("log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         torch.set_num_threads(1)
+        keep_gloo_from_spinning()
         gc.freeze()
 
     def run(self):
         """Return whether the job has succeeded."""
+        stores = start_store_server()
         for _ in range(MAX_ROUNDS):
-            self.ports.append(start_store())
+            stores.send("start")
+            self.ports.append(stores.recv())
             self.codes = {}
             for rank in range(self.size):
                 self._begin_round(rank)

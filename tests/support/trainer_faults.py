@@ -9,6 +9,7 @@ from pathlib import Path
 import forked_workers
 from forked_workers import ask_for
 from frameworks import FRAMEWORKS
+from worker_costs import remember_installed_packages
 
 from rallypoint.testing.processes.imports import lasting_objects
 
@@ -20,6 +21,7 @@ def import_trainer(*more_modules):
     with lasting_objects():
         for name in "transformers.trainer", "rallypoint.impl.training.trainer.training", *more_modules:
             importlib.import_module(name)
+    remember_installed_packages()
     forked_workers.MAX_ROUNDS = 16
 
 

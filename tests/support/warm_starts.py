@@ -18,14 +18,16 @@ from contextlib import suppress
 from functools import partial
 
 import torch
-import torch._dynamo  # Each fork would import it for its optimizer.
 from scripts import ScriptJob
+from worker_costs import import_for_workers, keep_gloo_from_spinning
 
-import rallypoint.impl.training.rounds.member  # noqa: F401
+from rallypoint.impl import dynamic_rendezvous, etcd_rendezvous  # noqa: F401  Each agent would import them.
+from rallypoint.impl.agent import elastic_agent  # noqa: F401
 from rallypoint.impl.agent.workers.guard import mark_by_environment
 from rallypoint.impl.agent.workers.startup.rallypoint_spare import SPARE_VARIABLE
 
 _start_process = subprocess.Popen.__init__
+import_for_workers()
 
 
 class WarmJob(ScriptJob):
@@ -38,6 +40,7 @@ class WarmJob(ScriptJob):
             subprocess.Popen.__init__ = _start_process_or_fork
             run()
 
+        keep_gloo_from_spinning()
         super().fork(node, run if self.starts_cold else run_with_forks, variables)
 
 
@@ -73,8 +76,7 @@ def _forget_agent():
     subprocess.Popen.__init__ = _start_process
     sys.modules.pop("sitecustomize", None)
     atexit._clear()
-    gc.freeze()
-    gc.enable()
+    _hide_inherited_objects()
     signal.set_wakeup_fd(-1)
     for number in signal.valid_signals():
         if callable(signal.getsignal(number)):
@@ -85,6 +87,19 @@ def _forget_agent():
     for descriptor in set(map(int, os.listdir("/proc/self/fd"))) - {0, 1, 2, null}:
         os.dup2(null, descriptor, inheritable=False)
     sys.stdout, sys.stderr = (open(output, "w", buffering=1, closefd=False) for output in (1, 2))  # noqa: SIM115
+
+
+def _hide_inherited_objects():
+    """As in a new interpreter, nothing counts as frozen. The hook asks for that count, which walks through them all."""
+    counts = []
+
+    def count_and_freeze(freeze=gc.freeze):
+        counts.append(len(gc.get_objects()))
+        freeze()
+
+    gc.freeze()
+    gc.enable()
+    gc.freeze, gc.get_freeze_count = count_and_freeze, partial(sum, counts)
 
 
 def _run_script(path):

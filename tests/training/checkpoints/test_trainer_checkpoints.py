@@ -17,7 +17,8 @@ PROGRAM = Path(__file__).with_name("trainer_cases.py")
 CASES = re.findall(r"^def case_(\w+)", PROGRAM.read_text(), re.M)
 SLOW_CASES = {"any_sizes_train_on_all_of_the_data", "a_new_global_batch_works_unless_the_start_has_warned_of_it"}
 LAUNCHER = f"""
-import runpy, sys
+import gc, runpy, sys
+gc.disable()  # The program enables it after its imports.
 sys.modules.update(datasets=None, kernels=None, peft=None)
 sys.path.insert(0, {str(PROGRAM.parents[2] / "support")!r})
 runpy.run_path({str(PROGRAM)!r}, run_name="__main__")

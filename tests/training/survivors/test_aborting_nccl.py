@@ -13,7 +13,6 @@ import torch.distributed as dist
 from forked_workers import ForkedJob
 from nccl_stand_in import ABORT_S, NcclStandIn
 
-import rallypoint.impl.training.rounds.member  # noqa: F401  Each fork would import it.
 from rallypoint.impl.training.rounds import nccl
 from rallypoint.model.agent.workers.parking import Fate
 from rallypoint.testing.processes.network import isolated

@@ -12,7 +12,6 @@ import torch
 import torch.distributed as dist
 from forked_workers import ForkedJob, ask_for
 
-import rallypoint.impl.training.rounds.member  # noqa: F401  Each fork would import it.
 from rallypoint.testing.processes.network import isolated
 from rallypoint.worker import rounds
 

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 import torch
-import torch._dynamo  # Each fork would import it for its optimizer.
 import torch.distributed as dist
 from forked_workers import ForkedJob
 

@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import sys
 from functools import partial
 from pathlib import Path
 
@@ -53,6 +54,12 @@ class UnseededSampler(torch.utils.data.SequentialSampler):
 class Stream(torch.utils.data.IterableDataset):
     def __iter__(self):
         return iter(DATA)
+
+
+def import_plain_trainer():
+    """Leave out two libraries that take as long to import as transformers does. test_trl.py trains with both."""
+    sys.modules.update(datasets=None, peft=None)
+    import_trainer()
 
 
 def end_epochs_early(trainer):
@@ -176,8 +183,8 @@ def compare_with_plain_run(folder, settings, faults, *, repeated=0, is_resized=F
 
 @isolated(600)
 def test_faults_leave_no_trace_in_the_results(tmp_path):
-    """The jobs share one import of transformers, which takes longer than they do."""
-    import_trainer()
+    """The jobs share one import of transformers."""
+    import_plain_trainer()
     anywhere = {
         ("substep_end", 1): [0],
         ("commit", 4): [1],
@@ -255,7 +262,7 @@ def test_what_cannot_be_kept_is_refused_before_the_first_step(tmp_path):
                 with pytest.raises(TypeError, match=rf"lacks {name}:.* works with transformers 5\.\d+\.\d+ to"):
                     round.train(trainer)
 
-    import_trainer()
+    import_plain_trainer()
     os.chdir(tmp_path)
     assert ForkedJob(worker, 1).run(), Path("log").read_text()
     for name in ("_run_epoch", "_initial_global_step"):

@@ -13,7 +13,6 @@ from pathlib import Path
 import composed_training as parts
 import pytest
 import torch
-import torch._dynamo  # Each fork would import it for its optimizer.
 from composed_training import Event, Script, Training
 from forked_workers import ForkedJob
 from hypothesis import assume, event, given, settings
@@ -22,7 +21,6 @@ from samples import sized, slow_except
 from training_devices import CPUS, find_devices
 from unusual_parts import DIFFERING, KEPT, NOT_KEPT
 
-import rallypoint.impl.training.rounds.member  # noqa: F401  Each fork would import it, too.
 from rallypoint.testing.processes.network import isolated
 
 pytestmark = pytest.mark.ci

@@ -1,10 +1,12 @@
 """A Trainer is built anew around trained weights in each round, and still ends with the results of a plain one."""
 
 import copy
+import importlib
 import os
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -143,6 +145,9 @@ def prepare(folder):
     os.chdir(folder)
     import_trainer("trl.trainer.sft_trainer", "trl.trainer.dpo_trainer", "transformers.models.llama.modeling_llama")
     assert ForkedJob(write_model_and_data, 1).run(), Path("log").read_text()
+    # The first load compiles a thousand patterns, which each worker would repeat. It must leave no thread behind.
+    with mock.patch.dict(os.environ, HF_DEACTIVATE_ASYNC_LOAD="1"):
+        importlib.import_module("transformers").LlamaForCausalLM.from_pretrained("base")
 
 
 def save_results(trainer, first_step):
