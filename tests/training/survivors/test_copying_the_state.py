@@ -10,17 +10,18 @@ from pathlib import Path
 
 import pytest
 import torch
-import torch._dynamo  # Each fork would import it for its optimizer.
 from composed_training import Values, note
 from forked_workers import ForkedJob
 
-from rallypoint.impl.training.rounds import chain, meeting, member, memory, stream  # noqa: F401  Each fork would import member.
+from rallypoint.impl.training.rounds import chain, meeting, memory, stream
 from rallypoint.model.agent.workers.parking import Fate
 from rallypoint.testing.processes.network import isolated
 from rallypoint.worker import rounds
 
 pytestmark = pytest.mark.ci
 MIB = 1 << 20
+ONE_PIECE, EIGHT_PIECES = MIB // 2, 8 * MIB
+"""So many weights are copied in so many pieces. Both are more than a savepoint could restore."""
 
 
 @pytest.fixture(autouse=True)
@@ -36,9 +37,9 @@ def die():
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def train(more=(), change=id, *, lost=(1,), behind=(), **options):
+def train(more=(), change=id, *, lost=(1,), behind=(), weights=ONE_PIECE, **options):
     """Four steps. After two, the ``lost`` ranks are killed. The ranks that stay ``behind`` miss the second commit."""
-    model = torch.nn.ParameterList([torch.zeros(8 * MIB)])
+    model = torch.nn.ParameterList([torch.zeros(weights)])
     state = {"model": model, **dict(more)}
     for round in rounds(state, backend="gloo", **options):
         with round:
@@ -172,7 +173,7 @@ def test_no_rank_needs_memory_for_a_second_state():
         frozen, average = torch.nn.ParameterList([torch.ones(32 * MIB)]), Values(shadow=torch.ones(32 * MIB))
         frozen[0].data += int(os.environ["RANK"])
         before = read_mib("VmRSS")
-        train({"frozen": frozen, "average": average}, lambda _: average["shadow"].add_(1))
+        train({"frozen": frozen, "average": average}, lambda _: average["shadow"].add_(1), weights=EIGHT_PIECES)
         assert read_mib("VmHWM") - before < 128
         assert (frozen[0].max(), average["shadow"].min()) == (1, 5)
 
@@ -181,7 +182,7 @@ def test_no_rank_needs_memory_for_a_second_state():
 
 
 def test_only_the_ranks_that_need_the_state_receive_it():
-    assert run(lambda: (during_copy(time.time, 0, 1, 2, 3), train(lost=[2])), 4)[0] == {2}
+    assert run(lambda: (during_copy(time.time, 0, 1, 2, 3), train(lost=[2], weights=EIGHT_PIECES)), 4)[0] == {2}
     assert count("acted") == 2
 
 
@@ -201,7 +202,7 @@ def test_the_only_holder_outlives_a_receiver(fault):
     def worker():
         if fault is freeze and is_at(1, 0):
             chain.PROGRESS_TIMEOUT_S, chain.Chain.close = 3, close
-        during_copy(fault, 1), train()
+        during_copy(fault, 1), train(weights=EIGHT_PIECES)
 
     begins, log = run(worker)
     assert (begins, count("acted")) == ({2}, 1), log
@@ -234,7 +235,7 @@ def test_half_a_copy_is_never_trained_with(who, has_room, step):
     def worker():
         if not has_room:
             memory.find_free_bytes = lambda: MIB
-        during_copy(die, 0, piece=5), train(**who)
+        during_copy(die, 0, piece=5), train(weights=EIGHT_PIECES, **who)
 
     begins, log = run(worker)
     assert (begins, count("acted")) == ({step}, 1), log
@@ -249,7 +250,7 @@ def test_a_copy_may_take_longer_than_any_timeout_while_it_makes_progress():
     def worker():
         meeting.default_pg_timeout = timeout = timedelta(seconds=8)
         chain.PROGRESS_TIMEOUT_S = timeout.total_seconds()
-        during_copy(lambda: time.sleep(1), 1, piece=None), train(timeout=timeout)
+        during_copy(lambda: time.sleep(1), 1, piece=None), train(weights=EIGHT_PIECES, timeout=timeout)
         assert is_at(2, 0, 1, 2)
 
     begins, log = run(worker, 3)
