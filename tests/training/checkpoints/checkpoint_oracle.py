@@ -68,7 +68,11 @@ class CheckpointOracle(RuleBasedStateMachine):
         """
         if self.is_moving():
             return
-        parts, usable = self.list_parts(), self.list_usable()
+        parts = self.list_parts()
+        if self.known_parts <= parts:
+            self.known_parts = parts
+            return
+        usable = self.list_usable()
         completed = set(map(self.user.step_of, self.list_completed()))
         for save in {save for save, _ in self.known_parts - parts if save.is_promised}:
             newer = [each for each in usable if each.step >= save.step and each is not save]

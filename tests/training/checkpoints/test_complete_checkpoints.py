@@ -236,11 +236,12 @@ def test_the_list_in_a_stored_mark_shows_a_damaged_checkpoint(tmp_path):
 
 
 def states_during(folder, action):
-    """Return what a kill would leave in the folder after each call that the action makes to the system."""
-    states = []
+    """Return what a kill would leave in the folder before and after each call that may change it."""
+    states, reading = [], {"fspath", "fstat", "getcwd", "getpid", "listdir", "lstat", "readlink", "scandir", "stat"}
 
     def look(_frame, event, function):
-        if event == "c_return" and function.__module__ in ("posix", "io", "_io"):
+        is_system_call = event.startswith("c_") and function.__module__ in ("posix", "io", "_io")
+        if is_system_call and function.__name__ not in reading:
             state = {path.relative_to(folder): path.is_file() and path.read_bytes() for path in folder.rglob("*")}
             if state not in states:
                 states.append(state)
