@@ -100,26 +100,19 @@ def test_a_standby_does_not_save_when_the_job_fails_during_its_hand_over():
 
 @pytest.mark.ci
 @isolated(400)
-def test_a_request_to_save_during_the_hand_over_is_served_with_the_jobs_state():
-    job = with_standby(SAVES_ON_REQUEST, "--max-restarts=0")
+def test_a_request_to_save_lapses_on_a_waiting_standby_and_is_served_with_the_jobs_state_after_a_hand_over():
+    """The early request has another signal, because two equal ones would be served as one."""
+    job = with_standby(f"{SAVES_ON_REQUEST}\n{SAVES_ON_REQUEST.replace('USR1', 'USR2')}", "--max-restarts=0")
+    os.kill(job.said("built", node="C")[0]["pid"], signal.SIGUSR2)
     for node in "AC":
         job.order(node, "copy", "os.kill(os.getpid(), signal.SIGUSR1)")
     workers = job.goes_on("AC", lambda: job.send_signal("B", signal.SIGTERM))
     job.finishes("AC")
+    assert job.processes("C") == 1
     step = workers[0]["step"]  # A already has the state, so only C holds its handler back.
     assert [(line["node"], line["step"]) for line in job.said("saved")] == [("A", step), ("C", step + 1)]
     for line in job.said("saved"):
         assert line["weights"] == pytest.approx(undisturbed_weights(line["step"]), rel=0, abs=1e-12)
-
-
-@pytest.mark.ci
-@isolated(400)
-def test_a_request_to_save_lapses_if_it_reaches_a_waiting_standby():
-    job = with_standby(SAVES_ON_REQUEST, "--max-restarts=0")
-    os.kill(job.said("built", node="C")[0]["pid"], signal.SIGUSR1)
-    job.goes_on("AC", lambda: job.send_signal("B", signal.SIGTERM))
-    job.finishes("AC")
-    assert (job.said("saved"), job.processes("C")) == ([], 1)
 
 
 @pytest.mark.ci
