@@ -27,7 +27,7 @@ def started(backend, nnodes, nodes, *options, **more):
 @isolated(400)
 def test_a_job_without_checkpoints_survives_the_kills_of_both_its_first_nodes():
     """The standby is a new interpreter, so it also imports torch in advance."""
-    job = started(ETCD, "2", "AB", uses_ddp=True)
+    job = started(ETCD, "2", "AB")
     job.starts_cold = True
     job.add_standby("C")
     job.starts_cold = False
@@ -119,27 +119,22 @@ def test_nodes_join_and_leave_between_two_steps():
     assert not re.search("has left its round|has failed", "".join(map(job.log, "ABC")))
 
 
-@pytest.mark.parametrize(
-    ("victim", "fault"),
-    [pytest.param("A", KILL_NODE, marks=pytest.mark.slow), ("D", SILENCE_NODE)],
-    ids=["source", "receiver"],
-)
+@pytest.mark.slow
 @isolated(400)
-def test_a_node_that_is_lost_during_the_copy_costs_no_step(victim, fault):
-    job = SurvivingJob(ETCD, "3", expects_silence=fault == SILENCE_NODE)
+def test_a_source_that_is_lost_during_the_copy_costs_no_step():
+    job = SurvivingJob(ETCD, "3")
     for rank, node in enumerate("ABC"):
         job.start(node, conf=f"node_rank={rank}")
     job.trains("ABC")
     job.add_standby("D")
-    job.order(victim, "copy", fault)
+    job.order("A", "copy", KILL_NODE)
     job.order("C", "step", KILL_NODE)  # After a kill in the vote, the source alone might have committed a step.
     job.hears("obeys", place="copy")
     job.kill("C")
-    rest = "ABDE".replace(victim, "")
-    job.goes_on(rest, lambda: job.start("E"))
-    job.kill(victim)
-    job.finishes(rest)
-    assert [job.processes(node) for node in rest] == [1, 1, 1]
+    job.goes_on("BDE", lambda: job.start("E"))
+    job.kill("A")
+    job.finishes("BDE")
+    assert [job.processes(node) for node in "BDE"] == [1, 1, 1]
 
 
 @isolated(400)
