@@ -81,7 +81,7 @@ def test_a_parked_worker_outlasts_its_lifetime_but_not_its_agent_and_saves_nothi
     job = started("2", "AB", "--shutdown-timeout=3", conf="outage_timeout=4", before=SAVES_AT_EXIT)
     job.kill("B")
     job.says("A", "keeping rank")
-    job.until(lambda: any(f"({seconds} s)" in job.log("A") for seconds in range(9, 100)))
+    job.until(lambda: re.search(r"\((9|\d\d) s\)", job.log("A")))
     [worker] = job.said("helps", node="A")
     assert is_alive(worker["pid"])
     assert is_alive(worker["helper"])
