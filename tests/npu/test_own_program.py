@@ -15,11 +15,13 @@ from rallypoint.npu.cann import Cann
 pytestmark = pytest.mark.ci
 COMMAND = [str(Path(sys.executable).with_name("rallypoint")), "npu"]
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples/embedded_loop.py"
+RUN_EXAMPLE = f"import gc, runpy; gc.disable(); runpy.run_path({str(EXAMPLE)!r}, run_name='__main__'); gc.freeze()"
+"""Garbage collections would take a third of its time."""
 
 
 def test_two_commands_get_their_own_devices_and_form_a_group_by_hccl(cann: Cann, etcd_server) -> None:
-    program = [sys.executable, EXAMPLE, "--device=npu", "--backend=etcd", f"--endpoint={etcd_server.get_endpoint()}"]
-    program += [f"--run-id={uuid.uuid4().hex}", "--nodes", "2", "2", "--steps=2"]
+    program = [sys.executable, "-c", RUN_EXAMPLE, "--device=npu", "--backend=etcd", "--nodes", "2", "2", "--steps=2"]
+    program += [f"--endpoint={etcd_server.get_endpoint()}", f"--run-id={uuid.uuid4().hex}"]
     with ExitStack() as stack:
         nodes = [
             stack.enter_context(subprocess.Popen([*COMMAND, *program], stdout=subprocess.PIPE, text=True))

@@ -124,6 +124,13 @@ signal.signal(signal.SIGTERM, save if "--saves" in sys.argv else signal.SIG_DFL)
 print(f"node {os.environ['SLURM_NODEID']} of {os.environ['WORLD_SIZE']} has agent {os.getppid()}", flush=True)
 time.sleep(3 if os.environ["WORLD_SIZE"] == "2" else 600)
 """
+QUICK_TORCHRUN = f"""#!{sys.executable}
+import gc
+gc.disable()  # Collections would take a fifth of the time of this import.
+from torch.distributed.run import main
+gc.freeze(), gc.enable()
+main()
+"""
 FAILING_TORCHRUN = """#!/bin/sh
 case "$*" in *no_retry_exit_code=64*--has-no-restarts-left) exit 64 ;; esac
 exit 1
@@ -137,11 +144,14 @@ def check_the_states_of_jobs(recipe):
     start_slurm(Path.cwd())
     Path("examples").mkdir()
     Path("examples/train.py").write_text(STAND_IN)
-    Path("torchrun").write_text(FAILING_TORCHRUN)
-    Path("torchrun").chmod(0o755)
+    for folder, text in {"quick": QUICK_TORCHRUN, "failing": FAILING_TORCHRUN}.items():
+        Path(folder).mkdir()
+        Path(folder, "torchrun").write_text(text)
+        Path(folder, "torchrun").chmod(0o755)
 
     def submit(*arguments, fails=False):
-        job = shell(f"{'PATH=$PWD:$PATH' * fails} sbatch --parsable {EXAMPLES}/{recipe} {' '.join(arguments)}").strip()
+        path = f"$PWD/{'failing' if fails else 'quick'}:$PATH"
+        job = shell(f"PATH={path} sbatch --parsable {EXAMPLES}/{recipe} {' '.join(arguments)}").strip()
         return job, Path(f"slurm-{job}.out")
 
     def wait_for_three_workers(output):

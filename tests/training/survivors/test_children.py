@@ -13,7 +13,7 @@ from rallypoint.impl.agent.workers.first_round import FirstRound
 from rallypoint.testing.processes.network import isolated
 
 SCRIPT = """
-import json, multiprocessing, os, socket, subprocess, time
+import gc, json, multiprocessing, os, socket, subprocess, time
 from rallypoint.worker import rounds
 
 NODE = os.environ["JOB_NODE"]
@@ -47,7 +47,9 @@ def serve(is_listening):
         time.sleep(1000)
 
 if __name__ == "__main__":
+    gc.disable()  # Collections would take a fifth of the time of this import.
     import torch
+    gc.freeze(), gc.enable()
     context = multiprocessing.get_context("{method}")
     {before}
     say("built")

@@ -5,6 +5,7 @@ import sys
 import textwrap
 
 import pytest
+import torch.distributed.checkpoint  # noqa: F401  Each worker that saves with it would import it.
 from samples import slow_except
 from surviving_jobs import SurvivingJob
 
@@ -15,9 +16,11 @@ from rallypoint.testing.processes.network import isolated
 pytestmark = pytest.mark.ci
 TWO_WORKERS = "--nproc-per-node=2"
 HEAD = """
-import datetime, json, os, signal, time
+import datetime, gc, json, os, signal, time
 from rallypoint.worker import rounds
+gc.disable()  # Collections would take a fifth of the time of this import.
 import torch, torch.distributed as dist
+gc.freeze(), gc.enable()
 
 def say(what, rank=0, **details):
     with open("said", "a") as file:

@@ -16,7 +16,7 @@ from rallypoint.testing.agent.jobs.torchrun_job import C10D
 from rallypoint.testing.processes.network import isolated
 
 SCRIPT = """
-import json, os, time
+import gc, json, os, time
 from rallypoint.worker import rounds
 
 NODE = os.environ["JOB_NODE"]
@@ -27,7 +27,9 @@ def say(what, rank=0, **details):
 {before}
 has_loaded = os.path.exists("checkpoint")
 say("built")
+gc.disable()  # Collections would take a fifth of the time of this import.
 import torch
+gc.freeze(), gc.enable()
 for round in rounds(dict(model=torch.nn.Linear(1, 1)), backend="gloo"):
     with round:
         number = int(os.environ["RALLYPOINT_ROUND"])
