@@ -26,12 +26,10 @@ SCRIPT = """
 NODE, FAILURES = os.environ["JOB_NODE"], int(os.environ["RALLYPOINT_FAILURE_COUNT"])
 if FAILURES >= {rounds}:
     say("survived", node=NODE), sys.exit()
-import atexit, gc
+import atexit
 is_slow = False
 atexit.register(lambda: is_slow and time.sleep(20))  # It runs after torch_npu has closed HCCL.
-gc.disable()  # Collections would take a fifth of the time of this import.
 import torch, torch_npu, torch.distributed as dist
-gc.freeze(), gc.enable()
 from stalling import stall_device
 
 torch.npu.set_device(int(os.environ["LOCAL_RANK"]))
