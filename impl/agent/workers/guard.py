@@ -415,7 +415,7 @@ def main(agent_pid: int, listener_descriptor: int, word: bytes) -> None:
                     round.script_sessions = _read_sessions(scripts := [int(value) for value in values])
                     held = hold_processes(() if round.token else scripts, held)
                 elif command == b"ranks":
-                    round.ranks_known_until = float(values[0])
+                    [round.ranks_known_until] = map(float, values)
                 elif command == b"stop":
                     [round.stop_deadline] = map(float, values)
                 elif command == b"signal":
