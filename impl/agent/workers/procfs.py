@@ -81,13 +81,15 @@ def list_written_files(pid: int) -> Iterator[WrittenFile]:
 
 
 def read_connections(pids: Collection[int]) -> dict[int, list[Connection]]:
+    """The kernel walks through all connections of the machine for this, so it is asked only if there is a socket."""
+    sockets = {pid: [it for it in _read_descriptors(pid).values() if it.startswith("socket:")] for pid in pids}
     connections = {}
-    for table in ("tcp", "tcp6") if pids else ():
+    for table in ("tcp", "tcp6") if any(sockets.values()) else ():
         with suppress(OSError):
             for row in map(str.split, Path(f"/proc/self/net/{table}").read_text().splitlines()[1:]):
                 numbers = row[1].partition(":")[2], row[2].partition(":")[2], row[4].partition(":")[0]
                 connections[f"socket:[{row[9]}]"] = Connection(*(int(each, 16) for each in numbers))
-    return {pid: [connections[it] for it in _read_descriptors(pid).values() if it in connections] for pid in pids}
+    return {pid: [connections[it] for it in sockets[pid] if it in connections] for pid in pids}
 
 
 def read_stored_bytes(pids: Iterable[int]) -> int:
