@@ -392,6 +392,7 @@ WORKER, AGENT, SCRIPT = 1, 99, 50
         (None, [Process(2, AGENT, 2, True, name=b"python", is_attached=True)], {2}),
         (None, [Process(2, AGENT, WORKER), Process(3, 2, WORKER, True), Process(4, 3, WORKER, True)], set()),
         (None, [Process(SCRIPT, AGENT, WORKER), Process(3, SCRIPT, 3, True, is_attached=True)], {SCRIPT, 3}),
+        (None, [Process(2, AGENT, WORKER), Process(3, 2, WORKER, True, has_loaded_torch=True)], {2, 3}),
     ],
     ids=[
         "detached",
@@ -407,6 +408,7 @@ WORKER, AGENT, SCRIPT = 1, 99, 50
         "own group",
         "forks of an upload",
         "fork of a script",
+        "child of a fork server",
     ],
 )
 def test_only_a_descendant_that_may_train_has_to_end(signalled, living, trainers):

@@ -274,7 +274,9 @@ class WorkerProcesses:
                 is_cleaner=guard.is_cleaner(process.pid),
                 started_at=process.started_at,
                 is_attached=is_attached,
-                has_loaded_torch=is_attached and not process.is_fork and guard.has_loaded_torch(process.pid),
+                has_loaded_torch=is_attached
+                and process.name != DATA_LOADER_NAME
+                and guard.has_loaded_torch(process.pid),
                 uses_store=any(it.remote_port == self._store_port for it in connections.get(process.pid, ())),
                 is_rank=process.pid not in self._pids.values()
                 and guard.has_process_group(process.pid)

@@ -194,7 +194,7 @@ def find_trainers(
     attached = [it for it in attached if it.group not in history.groups or it.pid in earlier or it.parent in starters]
     wrapped = [it.pid for it in members.values() if it.pid in scripts or (it.uses_store and not it.is_fork)]
     wrapped += [it.pid for it in members.values() if it.is_rank and (it in attached or not it.is_attached)]
-    wrapped += [it.pid for it in attached if it.has_loaded_torch and not it.is_fork and it.started_at > known_until]
+    wrapped += [it.pid for it in attached if _has_imported_torch(it, members) and it.started_at > known_until]
     for pid in wrapped:
         wrapped += {members[pid].parent} & members.keys()
     wrappers = history.wrappers.union(wrapped).intersection(members)
@@ -203,6 +203,12 @@ def find_trainers(
         children = {it.pid for it in members.values() if it.parent == pid and it.group == members[pid].group}
         found += children.difference(found)
     return history._replace(earlier=earlier, with_torch=with_torch, wrappers=wrappers, trainers=frozenset(found))
+
+
+def _has_imported_torch(process: Process, members: Mapping[int, Process]) -> bool:
+    """A fork counts if it has not inherited torch, such as the child of a fork server."""
+    has_inherited = process.is_fork and members.get(process.parent, process).has_loaded_torch
+    return process.has_loaded_torch and not has_inherited
 
 
 def _is_copy_of_trainer(process: Process, members: Mapping[int, Process], trainers: Collection[int]) -> bool:
